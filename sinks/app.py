@@ -26,7 +26,7 @@ from fluvial.base.transport.background import BackgroundTasks
 from fluvial.base.transport.bad_ranges import BadRangeError
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimits
 from fluvial.base.transport.deletions import is_deletion
-from fluvial.base.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records
+from fluvial.base.transport.erased import ErasedOffsets, select_records
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.gaps import GAP_HINT, AcceptedGaps, Gap, GapPolicy
 from fluvial.base.transport.joined_batches import EXPANSION, read_records
@@ -41,11 +41,11 @@ from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.deletions import deletion_batches
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowBatches, row_batches, writable_rows
 from fluvial.sinks.series_catalogue import NewSeries, open_catalogue
-from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
+from fluvial.sinks.sink_metrics import SinkMetrics
 from fluvial.sinks.tables import Columns, TableTarget, prepare_insert, replica_owner, require_expiry
 from fluvial.sinks.topic_records import TopicRecords
 from fluvial.sinks.waiting_batches import SMALL_BYTES, SMALL_RECORDS, WaitingBatches, are_small
-from fluvial.sinks.writer import SLOW_WRITE_SECONDS, Urgency, create_writer
+from fluvial.sinks.writer import SLOW_WRITE_SECONDS, create_writer
 
 log = logging.getLogger(__name__)
 
@@ -66,13 +66,12 @@ MakeDeadLetters = Callable[[RecordColumns, Sequence[RowError]], Sequence[Produce
 class SinkTopic:
     """The target of a topic; ``dead_letters`` wraps records that are invalid or that Cassandra rejects.
 
-    Erased records and rows are skipped. Their deletion only protects them in the table that had them, and only for some days.
+    Erased records are skipped. Their deletion only protects them in the table that had them, and only for some days.
 
     Attributes:
         select_rows: returns which records to write; None: all.
         generation: that of the rows for which the table is laid out.
         is_held: no offsets are committed, so that the rows of the next generation can be read again.
-        needs_whole_log: whether the first sink needs every record that the topic has ever had.
     """
 
     name: str
@@ -80,12 +79,10 @@ class SinkTopic:
     decoder: Decoder
     dead_letters: MakeDeadLetters
     erased_offsets: ErasedOffsets = field(default_factory=dict)
-    erased_windows: Sequence[ErasedWindows] = ()
     outdated: OffsetBitmaps = field(default_factory=OffsetBitmaps)
     select_rows: Callable[[RecordColumns], Mask] | None = None
     generation: int = 0
     is_held: bool = False
-    needs_whole_log: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,15 +97,13 @@ class _PreparedSlice:
     rows: RowBatches
     deletions: RowBatches | None
     errors: list[RowError]
-    ages: RowAges
     new_series: NewSeries | None
-    urgency: Urgency
     nulls: int
 
 
 @dataclass(slots=True)
 class SinkCounts:
-    """Processed records: read = written (or deleted) + expired + superseded + dead-lettered + nulls (ticks)."""
+    """Processed records: read = written (or deleted) + expired + superseded + dead-lettered + nulls."""
 
     read: int = 0
     dead_lettered: int = 0
@@ -190,7 +185,7 @@ class Sink:
                 on_skipped,
                 hint=gap_hint,
                 rereads=True,
-                needs_whole_log=lambda topic: topic in self._topics and self._topics[topic].needs_whole_log,
+                needs_whole_log=lambda topic: topic in self._topics,
                 is_settled=is_settled,
             ),
             instance_id=settings.instance_id,
@@ -268,7 +263,7 @@ class Sink:
         if unknown:
             raise SinkError(
                 f"rows of {topic.name} have {', '.join(unknown)}, which table {plan.keyspace}.{plan.name} lacks",
-                hint="run `fluvial apply` if a view or pipeline has changed; otherwise add the columns with a migration",
+                hint="run `fluvial apply` if a view has changed",
             )
         row_batches(plan, columns, none, stamps, now_ms=0, rows_per_batch=1, owner=self._owner)
 
@@ -325,15 +320,12 @@ class Sink:
 
     def _awaits_rest_of_burst(self, topic: str) -> bool:
         """A large epoch of a view should become a few SSTables. Written as it arrives, most of it would need CQL."""
-        return self._is_streamed_view(topic) and self._waiting.is_filling_quickly(topic)
-
-    def _is_streamed_view(self, topic: str) -> bool:
-        return topic in self._loaders and not self._topics[topic].target.has_final_rows
+        return topic in self._loaders and self._waiting.is_filling_quickly(topic)
 
     @contextlib.asynccontextmanager
     async def collecting_streams(self) -> AsyncIterator[None]:
         """Prefer full streams to short delays during a block, and hold no other rows back. It replaces `expects_more`."""
-        self.expects_more = lambda topic: self._is_streamed_view(topic) and self._waiting.is_filling(topic)
+        self.expects_more = lambda topic: topic in self._loaders and self._waiting.is_filling(topic)
         await self._start_all_lanes()
         try:
             yield
@@ -388,7 +380,7 @@ class Sink:
             prefix.finish_part(first_batch.first_offset, end_offset)
 
     def _report_progress(self, table: str) -> None:
-        """Tell the watchdog: a single slice can take minutes while it yields to more urgent rows, or Cassandra is slow."""
+        """Tell the watchdog: a single slice can take minutes while Cassandra is slow."""
         topics = [topic for topic, plan in self._plans.items() if plan.name == table]
         self.app.advancing_topics.update(topics or self._topics)  # all topics write to the catalogue
 
@@ -421,7 +413,7 @@ class Sink:
                 if self._traces.on:
                     for part in taken.parts if len(taken.parts) > 1 else [prepared.records]:
                         spans.enter_context(self._trace_write(part, prepared.rows.rows))
-                rejected = await self.writer.try_write(prepared.rows, prepared.urgency)
+                rejected = await self.writer.try_write(prepared.rows)
             errors += await self._finish_slice(records, prepared, rejected)
         return errors
 
@@ -470,13 +462,16 @@ class Sink:
         self.counts.read += len(prepared.records)
         self.counts.nulls += prepared.nulls
         if prepared.deletions is not None:
-            # Views delete rows all the time. If that were urgent, all their other rows would keep yielding.
-            urgency = Urgency.FINAL if self._topics[records.topic].target.has_final_rows else prepared.urgency
-            rejected += await self.writer.try_write(prepared.deletions, urgency)
+            rejected += await self.writer.try_write(prepared.deletions)
         if prepared.new_series is not None and self._catalogue is not None:
             await self._catalogue.write(prepared.new_series)
-        table, ages = self._topics[records.topic].target.table.name, prepared.ages.without([e.row for e in rejected])
-        self.metrics.count_written(records.topic, table, len(prepared.records), ages)
+        written_rows = (
+            np.setdiff1d(prepared.rows.source, [e.row for e in rejected]) if rejected else prepared.rows.source
+        )
+        table = self._topics[records.topic].target.table.name
+        self.metrics.count_written(
+            records.topic, table, len(prepared.records), prepared.records.timestamp[written_rows]
+        )
         if len(prepared.records) < len(records) or self._waiting.is_waiting(records.topic):
             # Under overload, a partition can wait for minutes until it has had its turn and is acknowledged.
             self.app.advancing_topics.add(records.topic)
@@ -549,10 +544,6 @@ class Sink:
             records = select_records(records, np.flatnonzero(is_selected))
             source_rows = source_rows[is_selected]
         events = topic.decoder.decode(records)
-        if (is_erased := erased_rows(events, topic.erased_windows)).any():
-            records = select_records(records, np.flatnonzero(~is_erased))
-            source_rows = source_rows[~is_erased]
-            events = topic.decoder.decode(records)
         columns, stamps = topic.target.rows(events.columns)
         good = events.ok & writable_rows(columns, plan)
         errors = [*events.errors]
@@ -582,13 +573,7 @@ class Sink:
         nulls = int((~events.ok).sum()) - len(events.errors)
         self._warn_expired(topic.name, topic, rows.expired)
         new_series = self._find_new_series(topic, columns, chosen)
-        if not topic.target.has_final_rows:  # whatever its columns are called
-            ages = RowAges(rows.source, np.full(rows.rows, NO_TIME), records.timestamp[rows.source])
-            urgency = Urgency.EARLY
-        else:
-            ages = row_ages(records, events, rows.source)
-            urgency = _urgency(plan, ages)
-        return _PreparedSlice(records, source_rows, rows, deletions, errors, ages, new_series, urgency, nulls)
+        return _PreparedSlice(records, source_rows, rows, deletions, errors, new_series, nulls)
 
     def _find_new_series(self, topic: SinkTopic, columns: Columns, rows: I64) -> NewSeries | None:
         target = topic.target
@@ -652,12 +637,6 @@ def _drop_erased(records: RecordColumns, topic: SinkTopic) -> RecordColumns:
         # Deletions are never skipped: a backup, or a worker that repeats its output, can have brought their rows back.
         records = select_records(records, np.flatnonzero(is_deletion(records) | ~is_erased))
     return records
-
-
-def _urgency(plan: InsertPlan, ages: RowAges) -> Urgency:
-    if (ages.events != NO_TIME).any():
-        return Urgency.FINAL
-    return Urgency.EARLY if "window_start" in plan.clustering else Urgency.LATEST
 
 
 def gap_hint(gaps: Sequence[Gap]) -> str:

@@ -278,11 +278,11 @@ class RowBatches:
         np.frombuffer(self.body, np.uint8)[ends[:, None] + np.arange(-4, 0)] = left
 
 
-def result_timestamps(columns: Mapping[str, Column], retention_days: int) -> RowTimestamps:
-    """Return the stamps of result rows: written at ``generation << 44 | source_offset``, expiring with their window."""
-    written = version_of(_longs(columns, "generation"), _longs(columns, "source_offset"))
-    expires = _longs(columns, "window_end") + retention_days * _DAY_MS if retention_days else None
-    return RowTimestamps(written, expires, replaces=True)
+def result_timestamps(columns: Mapping[str, Column]) -> RowTimestamps:
+    """Return the stamps of result rows without an expiry: written at ``generation << 44 | source_offset``."""
+    return RowTimestamps(
+        version_of(_longs(columns, "generation"), _longs(columns, "source_offset")), None, replaces=True
+    )
 
 
 def time_buckets(time_ms: I64, bucket: Literal["day", "month"]) -> Longs:

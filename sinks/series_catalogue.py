@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import date
 from functools import partial
-from itertools import chain, groupby, islice
+from itertools import chain, islice
 from threading import Lock
 from typing import Any
 from zlib import crc32
@@ -57,7 +57,6 @@ from fluvial.sinks.rows import (
     group_keys,
     row_batches,
 )
-from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, lifetime_of, read_around_expired, select_partitions
 from fluvial.sinks.tables import replica_owner
 from fluvial.sinks.waiting_batches import SMALL_RECORDS
 from fluvial.sinks.writer import CassandraWriter, create_writer
@@ -449,13 +448,11 @@ class Rebuilt:
     rejected: int = 0
 
 
-def rebuild_series(
-    cassandra: CassandraSettings, name: str | None = None, lifetimes: Mapping[str, Lifetime] | None = None
-) -> Iterator[Rebuilt]:
+def rebuild_series(cassandra: CassandraSettings, name: str | None = None) -> Iterator[Rebuilt]:
     """Write every series of a table, or of all tables, into the catalogue. Blocking; can be repeated.
 
     Reads the key of every partition, and the first and last row of each series. Sinks may run at the same time: for
-    each series the earliest first hour and the latest last hour remain. ``lifetimes`` are those of `table_lifetimes`.
+    each series the earliest first hour and the latest last hour remain.
 
     Raises:
         QueryError: the table or the catalogue does not exist, or Cassandra does not answer.
@@ -470,8 +467,7 @@ def rebuild_series(
             raise QueryError(f"keyspace {space} has no catalogue of series", hint="`fluvial init` creates it")
         for table in tables:
             try:
-                expired = expired_range(session, table, lifetime_of(table.name, lifetimes or {}))
-                hours, partitions = _merge(read_around_expired(partial(_read_series, session, table), expired))
+                hours, partitions = _read_series(session, table)
                 seen = iter(hours)
                 written = rejected = 0
                 while some := list(islice(seen, WRITTEN_AT_ONCE)):
@@ -504,21 +500,19 @@ async def _index_partitions(session: Any, catalogue: SeriesCatalogue, table: Que
     return sum([await catalogue.write_entries(table.name, entries) for entries in scan_entries(session, table)])
 
 
-def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[list[_Series], int]:
-    """Return the series of a time slice, and the number of its partitions."""
+def _read_series(session: Any, table: QueryTable) -> tuple[list[_Series], int]:
+    """Return the series of a table, and the number of its partitions."""
     if isinstance(table, ViewQueryTable):
         return _read_view_series(session, table) if table.is_catalogued else ([], 0)
-    if table.bucket is None:
-        series = _latest_times(session, table)
-        return series, len(series)
     buckets: dict[_Key, tuple[date, date]] = {}
     partitions = 0
-    for partition in select_partitions(session, table, times):
-        key, bucket = partition[:-1], partition[-1]
+    selection = CqlSelect(table, table.partition_columns, is_distinct=True)
+    for partition in KeyRangeReader(session, selection).read_rows(KeyRange()):
+        key, bucket = partition[:-1], partition[-1].date()
         low, high = buckets.get(key, (bucket, bucket))
         buckets[key] = min(low, bucket), max(high, bucket)
         partitions += 1
-    return list(_first_and_last_times(session, table, buckets, times)), partitions
+    return list(_first_and_last_times(session, table, buckets)), partitions
 
 
 def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], int]:
@@ -540,35 +534,16 @@ def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], i
     return list(series.values()), len(tokens)
 
 
-def _latest_times(session: Any, table: QueryTable) -> list[_Series]:
-    """Return the series of a table of latest events, each with the least and the greatest time of its rows."""
-    reader = KeyRangeReader(session, CqlSelect(table, [*table.with_primary_key(), table.time]))
-    series = []
-    for key, rows in groupby(reader.read_rows(KeyRange()), lambda row: row[: len(table.key)]):
-        times = [ms_from_datetime(row[-1]) for row in rows]
-        series.append((key, min(times), max(times)))
-    return series
-
-
-def _merge(slices: Sequence[tuple[list[_Series], int]]) -> tuple[list[_Series], int]:
-    """Return the series of consecutive time slices, each once, and the number of their partitions."""
-    merged: dict[_Key, _Series] = {}
-    for series, _ in slices:
-        for key, first_ms, last_ms in series:
-            merged[key] = key, merged[key][1] if key in merged else first_ms, last_ms
-    return list(merged.values()), sum(partitions for _, partitions in slices)
-
-
-def _first_and_last_times(
-    session: Any, table: QueryTable, buckets: dict[_Key, tuple[date, date]], times: TimeSlice
-) -> Iterator[_Series]:
+def _first_and_last_times(session: Any, table: QueryTable, buckets: dict[_Key, tuple[date, date]]) -> Iterator[_Series]:
     """Yield each key with the times of its first and last rows, in epoch ms."""
     oldest = CqlSelect(table, table.clustering_columns, order="oldest", limit=1)
     newest = CqlSelect(table, table.clustering_columns, order="newest", limit=1)
 
     def ask(key: _Key, span: tuple[date, date]) -> tuple[_Key, list[Any]]:
         pairs = zip((oldest, newest), span, strict=True)
-        return key, [times.read_rows(session, selection, (*key, bucket)) for selection, bucket in pairs]
+        return key, [
+            KeyRangeReader(session, selection).read_rows(KeyRange((*key, bucket))) for selection, bucket in pairs
+        ]
 
     waiting = iter(buckets.items())
     pending = deque(ask(*item) for item in islice(waiting, AHEAD))

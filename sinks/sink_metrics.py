@@ -1,49 +1,15 @@
 """The metrics of a sink. They are updated per batch, never per row."""
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 import numpy as np
-from numpy.typing import NDArray
 
 from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
-from fluvial.base.formats.columnar.records import EventColumns, Longs, RecordColumns
+from fluvial.base.formats.columnar.records import I64
 from fluvial.sinks.writer import CassandraWriter
-
-NO_TIME = np.iinfo(np.int64).min
-
-
-@dataclass(frozen=True, slots=True)
-class RowAges:
-    """The event times of rows, and the Kafka timestamps of their records; epoch ms, int64.
-
-    ``rows`` are the row numbers of the records; early rows have the event time `NO_TIME`.
-    """
-
-    rows: NDArray[np.int64]
-    events: NDArray[np.int64]
-    records: NDArray[np.int64]
-
-    def without(self, rows: Sequence[int]) -> "RowAges":
-        """Return the ages without some rows, which were not written after all."""
-        if not rows:
-            return self
-        is_written = ~np.isin(self.rows, rows)
-        return RowAges(self.rows[is_written], self.events[is_written], self.records[is_written])
-
-
-def row_ages(records: RecordColumns, events: EventColumns, rows: NDArray[np.int64]) -> RowAges:
-    """Return the ages of the given rows: window_end of final rows, or event_time where there are no windows."""
-    columns = events.columns
-    end, final = columns.get("window_end"), columns.get("final")
-    times = np.full(len(rows), NO_TIME, np.int64)
-    if isinstance(end, Longs) and isinstance(final, Longs):
-        times = np.where(final.values[rows] != 0, end.values[rows], NO_TIME)
-    elif isinstance(plain := columns.get("event_time"), Longs):
-        times = plain.values[rows]
-    return RowAges(rows, times, records.timestamp[rows])
 
 
 @dataclass(slots=True)
@@ -56,7 +22,6 @@ class SinkMetrics:
     wall: Callable[[], float] = time.time
     _records: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.SINK_RECORDS))
     _dead: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.SINK_DEAD))
-    _end_to_end: dict[tuple[str, ...], ArrayHistogram] = field(default_factory=dict)
     _delay: dict[tuple[str, ...], ArrayHistogram] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -72,18 +37,12 @@ class SinkMetrics:
         """Count the dead letters of a topic."""
         self._dead.add(letters, topic)
 
-    def count_written(self, topic: str, table: str, records: int, ages: RowAges) -> None:
-        """Count records whose rows Cassandra has just acknowledged."""
+    def count_written(self, topic: str, table: str, records: int, timestamps_ms: I64) -> None:
+        """Count records whose rows Cassandra has just acknowledged. ``timestamps_ms`` are Kafka's, of the written ones."""
         self._records.add(records, topic)
-        now_ms = self.wall() * 1000
-        for name, by_table, times in (
-            (metrics.END_TO_END, self._end_to_end, ages.events[ages.events != NO_TIME]),
-            (metrics.SINK_DELAY, self._delay, ages.records),
-        ):
-            if (table,) not in by_table:
-                by_table[(table,)] = ArrayHistogram(name)
-            if len(times):
-                by_table[(table,)].observe_all(np.maximum(0.0, (now_ms - times) / 1000))
+        if (table,) not in self._delay:
+            self._delay[(table,)] = ArrayHistogram(metrics.SINK_DELAY)
+        self._delay[(table,)].observe_all(np.maximum(0.0, self.wall() - timestamps_ms / 1000))
 
     def collect(self) -> Iterator[MetricFamily]:
         """Return the current metrics."""
@@ -104,5 +63,4 @@ class SinkMetrics:
         yield MetricFamily(metrics.SINK_PAUSES, {(): counts.pauses})
         yield MetricFamily(metrics.SINK_WRITE_SECONDS, {(): self.writer.write_seconds})
         yield MetricFamily(metrics.SINK_BATCH_ROWS, {(): self.writer.batch_rows})
-        yield MetricFamily(metrics.END_TO_END, dict(self._end_to_end))
         yield MetricFamily(metrics.SINK_DELAY, dict(self._delay))

@@ -1,6 +1,6 @@
 """The table of each topic: its INSERT statement, and the columns that are added to a row.
 
-These are the bucket, the write timestamp, the expiry and, for raw readings, the event id.
+These are the bucket, the write timestamp and the expiry.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -14,8 +14,7 @@ from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.policies import HostDistance
 
 from fluvial.base.cassandra.names import protect_name
-from fluvial.base.formats.columnar.columns import spans_from_strings
-from fluvial.base.formats.columnar.records import I64, Column, Doubles, Longs, Spans
+from fluvial.base.formats.columnar.records import Column, Longs
 from fluvial.base.formats.durations import DAY_MS, NEVER_MS
 from fluvial.errors import CREATION_HINT, SinkError
 from fluvial.sinks.deletions import prepare_delete
@@ -31,8 +30,6 @@ LAST_EXPIRY_MS = 1000 * (2**31 - 2)
 _DAYS_AHEAD = 366
 
 Columns = Mapping[str, Column]
-
-READINGS_TOPIC = "iot.readings"
 
 
 def prepare_insert(session: Any, keyspace: str, table: Table, time: str = "window_start") -> InsertPlan:
@@ -159,7 +156,6 @@ class TableTarget:
     time: str
     complete: Callable[[Columns], Columns]
     stamps: Callable[[Columns], RowTimestamps]
-    has_final_rows: bool = True
     series_key: tuple[str, ...] | None = None
     catalogued_ms: range | None = None
     indexed_bucket: str | None = None
@@ -176,16 +172,13 @@ class TableTarget:
 
 
 def result_target(table: Table) -> TableTarget:
-    """Return the target of a pipeline's rows: whole rows, written at ``generation << 44 | source_offset``."""
+    """Return the target of records whose fields are the table's columns, such as alerts. They are written at their version."""
 
-    def stamps(columns: Columns) -> RowTimestamps:
-        return result_timestamps(columns, table.retention_days)
-
-    return TableTarget(table, "window_start", lambda columns: columns, stamps)
+    return TableTarget(table, "window_start", lambda columns: columns, result_timestamps)
 
 
 def declared_target(result: ResultTable) -> TableTarget:
-    """Return the target of the rows of a view or pipeline."""
+    """Return the target of the rows of a view."""
 
     def stamps(columns: Columns) -> RowTimestamps:
         expires_ms = result.read_expiries(columns)
@@ -195,53 +188,14 @@ def declared_target(result: ResultTable) -> TableTarget:
                 LAST_EXPIRY_MS, time_ns() // 1_000_000 + (result.table.retention_days + _DAYS_AHEAD) * DAY_MS
             )
             expires_ms = np.where(expires_ms > accepted_ms, NEVER_MS, expires_ms)
-        return replace(result_timestamps(columns, 0), expires_ms=expires_ms)
+        return replace(result_timestamps(columns), expires_ms=expires_ms)
 
     return TableTarget(
         result.table,
         stamps=stamps,
         time=result.time,
         complete=result.name_columns,
-        has_final_rows=result.has_final_rows,
         series_key=result.series_key,
         catalogued_ms=result.catalogued_ms,
         indexed_bucket=result.indexed_bucket,
-    )
-
-
-def readings_target(retention_days: int) -> TableTarget:
-    """Return the target of raw readings: one row per identity, written at its event time. 0 days: they never expire.
-
-    Readings do not change, so any timestamp would do that is the same for repeated ones. With the event time in µs, expired
-    SSTables can be dropped as a whole.
-    """
-
-    def complete(columns: Columns) -> Columns:
-        return {**columns, "event_id": event_ids(columns["sequence"], columns["value"])}
-
-    def stamps(columns: Columns) -> RowTimestamps:
-        times = columns["event_time"]
-        assert isinstance(times, Longs)
-        expires = times.values + retention_days * DAY_MS if retention_days else None
-        return RowTimestamps(times.values * 1000, expires)
-
-    key = ("sensor_id", "metric")
-    table = Table("sensor_readings", key, "day", clustering=("event_id",), retention_days=retention_days)
-    return TableTarget(table, "event_time", complete, stamps)
-
-
-def event_ids(sequence: Column, value: Column) -> Spans:
-    """Return ids that distinguish readings of one sensor, metric and time: ``s<sequence>``, or without one ``v<value>``."""
-    if not isinstance(sequence, Longs) or not isinstance(value, Doubles):
-        raise SinkError(
-            "readings need an integer sequence and a number as value",
-            hint="use the shipped schema fluvial.iot.SensorReading, or turn sink.raw_readings off",
-        )
-    numbers: I64 = sequence.values
-    values = np.where(value.values == 0, 0.0, value.values)  # −0.0 equals 0.0
-    return spans_from_strings(
-        [
-            f"s{s}" if numbered else f"v{v!r}"
-            for s, v, numbered in zip(numbers.tolist(), values.tolist(), sequence.valid.tolist(), strict=True)
-        ]
     )

@@ -2,7 +2,7 @@
 
 A fetch has about one row per Cassandra partition, and a request costs several times as much as a row. So the sink reads ahead
 while it writes, and then takes everything that has arrived for one Kafka partition. The further Cassandra falls behind, the
-fuller its batches get, and the more early rows are replaced before they are written.
+fuller its batches get, and the more rows are replaced before they are written.
 
 A write also has a fixed cost, which exceeds that of hundreds of rows. So partitions with few records are written together.
 """

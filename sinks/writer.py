@@ -3,13 +3,11 @@
 import asyncio
 import contextlib
 import logging
-import math
 import random
 import time
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
-from enum import IntEnum
 from itertools import islice, pairwise
 from typing import Any
 
@@ -38,21 +36,7 @@ log = logging.getLogger(__name__)
 REMINDER_SECONDS = 30.0
 # Responses are collected for this long per request in flight, so that the requests that follow them are sent in bursts.
 COLLECT_SECONDS = 0.0001
-# While more urgent rows wait, a write gets one in so many of the requests in flight. So it is slow, but never stands still.
-YIELDING_SHARE = 16
-# It also yields for so long after they have waited. Otherwise it would fill all requests while their successors are decoded.
-YIELDING_SECONDS = 1.0
 SLOW_WRITE_SECONDS = 5.0
-# A write that takes this much longer than the fastest response has waited inside Cassandra, even if there was room for it.
-QUEUED_SECONDS = 0.1
-
-
-class Urgency(IntEnum):
-    """Which rows are written first if Cassandra cannot keep up. The longer the others wait, the more of them are replaced."""
-
-    LATEST = 0
-    EARLY = 1
-    FINAL = 2
 
 
 @dataclass(slots=True)
@@ -84,12 +68,10 @@ class WriterCounts:
 class _Write:
     """One write: the number of parts that are not acknowledged yet, and the rows that Cassandra rejects."""
 
-    __slots__ = ("batches", "begun", "checked", "done", "in_flight", "open", "refused", "tasks", "urgency")
+    __slots__ = ("batches", "begun", "checked", "done", "open", "refused", "tasks")
 
-    def __init__(self, batches: RowBatches, done: "asyncio.Future[None]", started: float, urgency: Urgency) -> None:
+    def __init__(self, batches: RowBatches, done: "asyncio.Future[None]", started: float) -> None:
         self.batches = batches
-        self.urgency = urgency
-        self.in_flight = 0
         self.begun = started
         self.done = done
         self.open = len(batches)
@@ -168,11 +150,6 @@ class CassandraWriter:
         self._breaker = breaker or CircuitBreaker(rng=self._rng)
         self._in_flight = 0
         self._writing = 0
-        # The writes that have batches left to send.
-        self._sending = Counter[Urgency]()
-        # When a write has last had to wait.
-        self._waited_at: dict[Urgency, float] = {}
-        self._fastest_seconds = math.inf
         self._moved = asyncio.Event()
         self._answers: deque[_Response] = deque()
         self._woken = False
@@ -216,7 +193,7 @@ class CassandraWriter:
             message = f"Cassandra rejects {len(refused)} rows of {batches.plan.keyspace}.{batches.plan.name}"
             raise SinkError(f"{message}: {refused[0].message}", hint="the other rows were written")
 
-    async def try_write(self, batches: RowBatches, urgency: Urgency = Urgency.FINAL) -> list[RowError]:
+    async def try_write(self, batches: RowBatches) -> list[RowError]:
         """Like `write`, but return the rows that Cassandra rejects, in order, with its reasons.
 
         Raises:
@@ -226,13 +203,11 @@ class CassandraWriter:
         self._counts.superseded += batches.superseded
         if not len(batches):
             return []
-        job = _Write(batches, asyncio.get_running_loop().create_future(), self._clock(), urgency)
+        job = _Write(batches, asyncio.get_running_loop().create_future(), self._clock())
         self._writing += 1
         try:
             await self._send_all(job)
             await job.done
-            if (now := self._clock()) > job.begun + self._fastest_seconds + QUEUED_SECONDS:
-                self._waited_at[urgency] = now
             return sorted(job.refused, key=lambda e: e.row)
         finally:
             self._writing -= 1
@@ -242,41 +217,31 @@ class CassandraWriter:
 
     async def _send_all(self, job: _Write) -> None:
         parts = job.parts()
-        self._sending[job.urgency] += 1
         try:
             for part in parts:
                 await self._admit(job)
                 if job.done.done():
                     return
                 requests = [self._start_request(part, 1)]
-                requests += [self._start_request(other, 1) for other in islice(parts, self._room(job))]
+                requests += [self._start_request(other, 1) for other in islice(parts, self._room())]
                 if self._bursts is not None:
                     self._bursts.send(requests)
                     continue
                 for request in requests:
                     self._execute(request)
         finally:
-            self._sending[job.urgency] -= 1
             self._moved.set()
 
-    def _room(self, job: _Write) -> int:
-        """Return how many more batches of a write may be sent now."""
+    def _room(self) -> int:
+        """Return how many more batches may be sent now."""
         allowed = 1 if self._probing else self._limit.allowed
-        room = allowed - self._in_flight
-        if any(self._is_pressing(urgency) for urgency in Urgency if urgency > job.urgency):
-            # A share of the limit could be more than all requests of the urgent rows.
-            shared_requests = min(allowed, max(self._in_flight, self._limit.start))
-            room = min(room, max(shared_requests // YIELDING_SHARE, 1) - job.in_flight)
-        return max(room, 0)
-
-    def _is_pressing(self, urgency: Urgency) -> bool:
-        return self._sending[urgency] > 0 or self._clock() < self._waited_at.get(urgency, -math.inf) + YIELDING_SECONDS
+        return max(allowed - self._in_flight, 0)
 
     async def _admit(self, job: _Write) -> None:
         """Wait until another batch may be sent."""
         while not job.done.done():
             wait = self._breaker.wait_seconds(self._clock())
-            if wait == 0 and self._room(job):
+            if wait == 0 and self._room():
                 if self._probing:
                     self._breaker.take_probe(self._clock())
                 return
@@ -284,13 +249,12 @@ class CassandraWriter:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait or None):
                     await self._moved.wait()
-            self._waited_at[job.urgency] = self._clock()
 
     def _start_request(self, part: _RowRange, attempt: int) -> BatchRequest:
         """Count a batch as in flight, and return the request that the caller must send."""
         loop = asyncio.get_running_loop()
         sent_at = self._clock()
-        # An early row that arrives late must not outlive the final row, which may have expired meanwhile.
+        # A row that arrives late must not outlive its newer version, which may have expired meanwhile.
         if waited := int(sent_at - part.job.begun):
             part.job.batches.shorten(part.first, part.rows, waited)
 
@@ -303,7 +267,6 @@ class CassandraWriter:
                     loop.call_soon_threadsafe(loop.call_later, COLLECT_SECONDS * self._in_flight, self._handle_answers)
 
         self._in_flight += 1
-        part.job.in_flight += 1
         statements = part.job.batches.count_statements(part.first, part.rows)
         return BatchRequest(part.job.batches.plan.keyspace, part.routing, statements, part.body, answered)
 
@@ -331,12 +294,10 @@ class CassandraWriter:
         self._in_flight -= 1
         self._moved.set()
         job = part.job
-        job.in_flight -= 1
         if now - job.begun >= SLOW_WRITE_SECONDS:
             self.on_slow_progress(job.batches.plan.name)
         if error is None:
             self._limit.answered(sent_at, now, in_flight)
-            self._fastest_seconds = min(self._fastest_seconds, now - sent_at)
             self._resumed(self._breaker.succeeded(now))
             self._counts.batches += 1
             self._counts.rows += part.rows

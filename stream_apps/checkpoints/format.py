@@ -77,14 +77,9 @@ class Manifest:
 
     @property
     def ledger(self) -> Mapping[str, Mapping[str, int]]:
-        """The ledger by pipeline."""
+        """The ledger by view."""
         found: Mapping[str, Mapping[str, int]] = self.values.get("ledger", {})
         return found
-
-    @property
-    def has_due_repairs(self) -> bool:
-        """Whether a pipeline has something to recompute."""
-        return any(counts.get("repair_due") for counts in self.ledger.values())
 
     def array_bytes(self) -> int:
         """Return the memory that its arrays take."""

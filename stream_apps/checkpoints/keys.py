@@ -4,8 +4,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 MANIFEST = "manifest"
-# The manifest value with the event time that the partition has reached, epoch ms.
-NEWEST_MS = "newest_ms"
 # In a snapshot with several views, which have many equal arrays: equal blocks use the same chunks.
 SHARES_BLOCKS = "shares_blocks"
 # The manifest value with the number of the `Division` of its tables and views, unless that is 0.
@@ -21,7 +19,7 @@ def checkpoint_topic(group: str) -> str:
 def seed_name(topic: str, number: int = 0) -> str:
     """Return the name of the checkpoints in which `fluvial apply` hands the first state of rebuilds to the workers.
 
-    ``number`` is a `Rebuild.seed`. Pipelines, which begin with the topic's archive, have none.
+    ``number`` is a `Rebuild.seed`. A state that begins with the topic's archive has none.
     """
     return f"{topic}@{number}@archive" if number else f"{topic}@archive"
 

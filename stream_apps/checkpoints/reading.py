@@ -1,17 +1,15 @@
 """Reads checkpoints: one pass through the topic to find them, then only the blocks that the newest ones need.
 
 Memory is limited to the returned arrays and some megabytes of fetched records. Ledgers can be followed, reading only new
-records, and the clocks of a worker can be read without its windows.
+records.
 """
 
 import json
 import logging
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
 from typing import Any
-
-from numpy.typing import NDArray
 
 from fluvial.base.transport.admin import count_partitions
 from fluvial.base.transport.client_pool import CLIENT_POOL
@@ -32,18 +30,12 @@ from fluvial.stream_apps.checkpoints.keys import MANIFEST, StateId, checkpoint_t
 from fluvial.stream_apps.checkpoints.links import LINKS, link_key
 from fluvial.stream_apps.checkpoints.recent_reads import read_partitions
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
-from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS
 from fluvial.stream_apps.upgrade.manifests import list_file_links
 
 log = logging.getLogger(__name__)
 
 READ_TIMEOUT_SECONDS = 60.0
 REUSED_MANIFESTS = 32
-# The arrays with clocks (`Aggregation.state`, `EventRepartition.state`): a small part of a checkpoint.
-CLOCKS = frozenset({"windows.first_keys", "time", *RELEASED_CLOCKS})
-CLOCK_PREFIXES = ("keys.", "record_keys.", "windows.partition", "windows.keys")
-# Next offset and arrays by component.
-Clocks = Mapping[str, tuple[int, Mapping[str, NDArray[Any]]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,14 +58,6 @@ class StoredManifest:
         """Return the keys of all records that its checkpoint consists of."""
         return {self.key, *self.keys(place), *self.links(place)}
 
-    def lacks_repairs_of(self, other: "StoredManifest") -> bool:
-        """Return whether another writer has processed the same records, and has done the repairs that are due here."""
-        own = self.manifest
-        theirs = other.manifest
-        if self.writer == other.writer or not own.has_due_repairs or theirs.has_due_repairs:
-            return False
-        return own.next_offset == theirs.next_offset and own.values["components"] == theirs.values["components"]
-
 
 @dataclass(slots=True)
 class StoredCheckpoints:
@@ -92,15 +76,13 @@ class StoredCheckpoints:
     def complete(self) -> list[StoredManifest]:
         """Return the manifests whose records all exist, newest first. A rebuild sets the offset back, in a new revision."""
         there = [m for m in self.manifests.values() if m.list_records(self.place) <= self.keys.keys()]
-        there.reverse()  # repairs change the state without another record, so of equal offsets the later manifest counts
+        there.reverse()  # of equal offsets, the later manifest counts
 
-        def progress(stored: StoredManifest) -> tuple[int, int, int, bool]:
-            # A former owner may write last. In an idle partition, the ledger would show its repairs as pending for good.
-            is_outdated = any(map(stored.lacks_repairs_of, there))
+        def progress(stored: StoredManifest) -> tuple[int, int, int]:
             values = stored.manifest.values
             # While a view is paused, only the other components advance.
             live_offset = max((one.get("next_offset", 0) for one in values.get("components", {}).values()), default=0)
-            return values.get("revision", 0), stored.manifest.next_offset, live_offset, not is_outdated
+            return values.get("revision", 0), stored.manifest.next_offset, live_offset
 
         return sorted(there, key=progress, reverse=True)
 
@@ -392,29 +374,3 @@ class CheckpointFollower:
             self._has_new_records = True
             yield record
             self._next[record.partition] = record.offset + 1
-
-
-def read_clocks(read: ReadTopic, places: Iterable[StateId], partitions: int) -> dict[StateId, Clocks]:
-    """Return the clocks of each place that has a checkpoint; ``partitions`` is the topic's partition count. Blocking.
-
-    Raises:
-        CheckpointError: the topic cannot be read.
-    """
-    at = {place: place.partition % partitions for place in places}
-    by_place = {place: _clocks_only(f) for place, f in scan(read, at).items()}
-    return {
-        place: {name: (int(c["next_offset"]), c["arrays"]) for name, c in chosen.snapshot["components"].items()}
-        for place, chosen in read_snapshots(read, at, by_place).items()
-    }
-
-
-def _clocks_only(checkpoints: StoredCheckpoints) -> StoredCheckpoints:
-    """Return the same checkpoints without all other arrays."""
-    manifests = {}
-    for key, listed in checkpoints.manifests.items():
-        arrays = {
-            component: {n: a for n, a in stored.items() if n in CLOCKS or n.startswith(CLOCK_PREFIXES)}
-            for component, stored in listed.manifest.arrays.items()
-        }
-        manifests[key] = StoredManifest(key, listed.writer, replace(listed.manifest, arrays=arrays))
-    return StoredCheckpoints(checkpoints.place, checkpoints.keys, manifests)

@@ -227,7 +227,3 @@ def with_prefix(prefix: str, state: Mapping[str, Any]) -> dict[str, Any]:
 def part_of(prefix: str, state: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
     """Return the arrays that `with_prefix` has added to a state."""
     return {name.removeprefix(f"{prefix}."): array for name, array in state.items() if name.startswith(f"{prefix}.")}
-
-
-# The arrays that `upgrade_clocks` reads.
-RELEASED_CLOCKS = frozenset({"windows.st", "windows.ki", "windows.rhead"})

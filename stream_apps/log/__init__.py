@@ -1,7 +1,1 @@
-"""What repairs, replays and rebuilds have in common: the log that they read again, and the versions that they write.
-
-- `sources`: ranges of offsets, from Kafka or the archive.
-- `erased`: the records that are left out of them.
-- `versions`: which of two rows with the same primary key is the newer one.
-- `replays`: the generations in which replays have written ranges of windows.
-"""
+"""Reads the log again, for rebuilds, audits and erasures: its offsets in `bounds`, and its records in `sources`."""

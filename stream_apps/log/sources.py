@@ -16,12 +16,12 @@ from fluvial.base.archive.reader import (
     open_file,
     read_archive,
 )
+from fluvial.base.archive.storage import ArchiveError
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.fetch import FetchedBatch, batch_of
 from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.log.bounds import Log
-from fluvial.stream_apps.log.replays import ReplayError
 
 FETCH_BYTES = 2 << 20
 
@@ -127,8 +127,7 @@ class ArchiveSource:
         """Return the available offsets of each partition, and the first ones with this broker timestamp or later.
 
         Raises:
-            ReplayError: the archive does not contain the topic.
-            ArchiveError: a file is damaged.
+            ArchiveError: the archive does not contain the topic, or a file is damaged.
         """
         return await asyncio.to_thread(self._extent, timestamp_ms)
 
@@ -155,7 +154,7 @@ class ArchiveSource:
     def _extent(self, timestamp_ms: int) -> LogExtent:
         partitions = archived_partitions(self._directory, self._topic)
         if not partitions:
-            raise ReplayError(
+            raise ArchiveError(
                 f"{self._directory} contains no archive of {self._topic}",
                 hint=f"`fluvial archive {self._topic} --to {self._directory}` creates one",
             )

@@ -1,7 +1,7 @@
 """The worker: a Faust app that fetches record batches, processes them, publishes the output and acknowledges them.
 
 `batches/path.py` is that path. `assignment` restores partitions, `hand_over` gives them up, `isolation` runs what is behind or
-slow, `tasks` flush and write checkpoints, and `extensions` add the background work of views and pipelines.
+slow, `tasks` flush and write checkpoints, and `extensions` add the background work of tables and views.
 """
 
 import asyncio
@@ -177,7 +177,7 @@ class Worker:
     # --- revisions
 
     async def reload(self, factory: StageFactory, writers: TopicEncoders, guard: TopicGuard | None) -> None:
-        """Continue with other tables and views, and the same pipelines. Afterwards, those that have ended publish nothing.
+        """Continue with other tables and views. Afterwards, those that have ended publish nothing.
 
         Raises:
             FluvialError: a stage cannot be restored, or a topic has changed. The worker must then be stopped.
@@ -234,8 +234,6 @@ class Worker:
         await self._catch_up.start(self.stages)
         for extension in self.context.extensions:
             await extension.on_assigned()
-        for stage in self.stages.values():
-            self.context.wake_extensions(stage)
 
     async def _on_skipped(self, gap: Gap) -> None:
         state = self.context.states[TP(gap.topic, gap.partition)]

@@ -10,13 +10,12 @@ from typing import Any
 from faust.types import TP
 
 from fluvial.base.transport.admin import TopicShape
-from fluvial.base.transport.reading import open_log_reader
 from fluvial.errors import CheckpointError, StorageUnavailableError
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.worker.context import WorkerContext
 from fluvial.stream_apps.worker.moved_sources import require_same_sources
-from fluvial.stream_apps.worker.operators.protocol import Operator, ignore_progress
+from fluvial.stream_apps.worker.operators.protocol import ignore_progress
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.table_starts import build_table_starter
@@ -75,8 +74,7 @@ class Assignment:
         if self.check_columns is not None:
             await asyncio.to_thread(self.check_columns)
         await self._drop_replaced_states()
-        if any(plan.erasing_steps for plan in self.context.factory.plans.values()):
-            await self.checkpoints.store.register_storage(await self.checkpoints.publisher())
+        await self.checkpoints.store.register_storage(await self.checkpoints.publisher())
         new = [tp for tp in tps if tp not in self.context.states and tp.topic in self.context.factory.plans]
         groups = self._load_groups(new)
         lacks_checkpoints = False
@@ -92,7 +90,6 @@ class Assignment:
         self._loads = [load for load in self._loads if not load.done()]
         if lacks_checkpoints and self.check_stores is not None:
             await asyncio.to_thread(self.check_stores)
-        await self._note_log_ends()
         stages = {tp: stage for tp, stage in self.context.stages.items() if tp in new}
         for topic in sorted({tp.topic for tp in stages}):
             starts = {tp.partition: stage.live_offset for tp, stage in stages.items() if tp.topic == topic}
@@ -173,7 +170,7 @@ class Assignment:
         # Commands wait until checkpoints show a view at the end of the shuffle topic, and a new one may begin there.
         new_views = {view.name for view in stage.plan.views}.difference(snapshot["components"] if snapshot else ())
         is_stored = is_stored and not any(map(stage.rebuilds.first_offset, new_views))
-        checkpointed = stage.next_offset if is_stored and not stage.codec.has_outdated_digests else -1
+        checkpointed = stage.next_offset if is_stored else -1
         self.context.states[tp] = PartitionState(
             stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.context.clients.clock()
         )
@@ -213,8 +210,8 @@ class Assignment:
     async def reload(self, state: PartitionState) -> None:
         """Give a partition a stage of the present factory, between two batches.
 
-        Tables and views are restored from a snapshot, which shares their files. Pipelines move over as they are, and so do
-        the runners of unchanged views.
+        Tables and views are restored from a snapshot, which shares their files. The runners of unchanged views move over
+        as they are.
         """
         former = state.stage
         factory = self.context.factory
@@ -227,13 +224,11 @@ class Assignment:
             snapshot, stage = await asyncio.to_thread(
                 lambda: (former.state(), factory.new_stage(topic, number, former))
             )
-            stage.branches = [branch for branch in stage.branches if branch.step.name in stage.plan.erasing_steps]
             snapshot["read_offset"] = former.live_offset  # all operators may be new, and so behind the consumer
             snapshot[USAGE] = former.usage.report()
             for component in snapshot["components"].values():
                 component["arrays"] = arrays_of(component["arrays"])
             await self._restore_stage(stage, snapshot, seeds)
-            stage.branches[:0] = [one for one in former.branches if one.step.name not in former.plan.erasing_steps]
             stage.unread_offsets = former.unread_offsets
             stage.newest_record_ms = former.newest_record_ms
             if stage.branches:
@@ -253,20 +248,6 @@ class Assignment:
         for state in self.list_outdated():
             self._drop(state.tp)
 
-    async def _note_log_ends(self) -> None:
-        """Tell the operators that need it where the records end whose rows earlier workers may have written."""
-        waiting = {tp: state for tp, state in self.context.states.items() if _list_awaiting_log_end(state.stage)}
-        if not waiting:
-            return
-        async with open_log_reader(self.context.kafka, {tp.topic for tp in waiting}) as reader:
-            bounds = await reader.bounds(waiting)
-        for tp, state in waiting.items():
-            for operator in _list_awaiting_log_end(state.stage):
-                operator.note_log_end(bounds[tp][1])
-            # The partition's next owner must not choose another offset.
-            state.checkpointed = -1
-            await self.checkpoints.write(state)
-
     def _is_of_replaced_topic(self, stage: PartitionStage, snapshot: Mapping[str, Any]) -> bool:
         """`fluvial apply` deletes such checkpoints, but cannot wait for a worker that is outside its group."""
         topic_ids = {snapshot.get("topic_id"), self._topic_id(TP(stage.plan.topic, stage.partition))}
@@ -285,8 +266,3 @@ class Assignment:
 
     def _topic_id(self, tp: TP) -> str:
         return self.context.app.topic_ids.get(tp.topic, "")
-
-
-def _list_awaiting_log_end(stage: PartitionStage) -> list[Operator]:
-    heads = (branch.head for branch in stage.branches if branch.repeats is None)
-    return [head for head in heads if head.awaits_log_end]

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.stream_apps.plan.steps import Step
@@ -10,23 +10,21 @@ from fluvial.stream_apps.worker.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.worker.isolation.suspended import Pause, SuspendedOperator
 from fluvial.stream_apps.worker.left_out import Components
 from fluvial.stream_apps.worker.operators.batch import EVENT
-from fluvial.stream_apps.worker.operators.protocol import Flow, Follower, Operator
+from fluvial.stream_apps.worker.operators.protocol import Flow, Operator
 
 
 @dataclass(slots=True, eq=False)
 class Branch:
-    """The position of a table, view or pipeline in a partition, with its operators. Each can fall behind on its own.
+    """The position of a table or view in a partition, with its operator. Each can fall behind on its own.
 
     Attributes:
-        step: that of the head.
-        head: reads the records.
-        followers: read the rows of the head.
+        step: the table or view.
+        head: the operator that executes the step.
         next_offset: the offset after the processed records.
         records: how many these were.
         newest_record_ms: Kafka's timestamp of the last one since it was restored.
-        dead_lettered: how many of them were invalid for the head.
+        dead_lettered: how many of them were invalid for it.
         skipped: how many offsets were deleted before it read them.
-        repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
         saved: the suspended branch of its last snapshot, to which it goes back if it fails.
         pause: its failure, until it has got past that.
         moved: how many of its records are from the logs before a resize.
@@ -34,11 +32,9 @@ class Branch:
 
     step: Step
     head: Operator
-    followers: list[Follower] = field(default_factory=list)
     next_offset: int = 0
     records: int = 0
     dead_lettered: int = 0
-    repeats: "Branch | None" = None
     newest_record_ms: int | None = None
     skipped: int = 0
     saved: "Branch | None" = None
@@ -50,16 +46,9 @@ class Branch:
         """Whether it is only a snapshot, which a lane continues."""
         return type(self.head) is SuspendedOperator
 
-    @property
-    def operators(self) -> list[Operator]:
-        """All operators, in the order in which they process a batch."""
-        return [self.head, *self.followers]
-
     def process(self, flow: Flow) -> None:
-        """Pass a batch through the operators, and count its records."""
-        for part in self.head.split(flow):
-            for operator in self.operators:
-                operator.process(part)
+        """Pass a batch to the operator, and count its records."""
+        self.head.process(flow)
         records = flow.records
         unseen = len(records) - int(records.offset.searchsorted(self.next_offset))
         self.records += unseen
@@ -96,4 +85,4 @@ class Graph(ABC):
 
     @abstractmethod
     def process(self, branches: Sequence[Branch], flows: Mapping[str, Flow], stopwatch: Stopwatch | None) -> None:
-        """Compute a batch, and set `Flow.computed` for each. ``flows`` is by the names of their heads."""
+        """Compute a batch, and set `Flow.computed` for each. ``flows`` is by their names."""

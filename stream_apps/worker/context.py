@@ -40,7 +40,7 @@ class WorkerContext:
         self.cpu_budget = CpuBudget(clients.clock, clients.process_clock)
         self.extensions: list[WorkerExtension] = []
         self.states: dict[TP, PartitionState] = {}
-        #: False in a bounded run: it has no timed flushes and no ticks, so that its output follows from the log alone.
+        #: False in a bounded run: it has no timed flushes, so that its output follows from the log alone.
         self.is_live = True
         #: Grows while long batches make progress.
         self.slow_progress = 0
@@ -89,11 +89,6 @@ class WorkerContext:
             await work()
         except Exception as e:  # noqa: BLE001 — after any error, rows would be missing or wrong
             await self.app.fail_stop(e)
-
-    def wake_extensions(self, stage: PartitionStage) -> None:
-        """Let the extensions start the work that is due in a stage."""
-        for extension in self.extensions:
-            extension.wake_for(stage)
 
     def note_slow_progress(self, topic: str) -> None:
         """Keep slow work on a topic from counting as a stall."""

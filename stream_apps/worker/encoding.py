@@ -1,6 +1,6 @@
 """Encode the output of a stage as records for Kafka."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -10,18 +10,11 @@ from fluvial.base.formats.avro.schema import ColumnSpec, DatumWriter
 from fluvial.base.formats.columnar.columns import double_lists, doubles, longs, repeat_text, string_lists
 from fluvial.base.formats.columnar.keys import record_keys
 from fluvial.base.formats.columnar.records import Column, Spans
-from fluvial.base.formats.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER
-from fluvial.base.transport.deletions import DELETED_HEADER, blank_fields
+from fluvial.base.transport.deletions import DELETED_HEADER
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.stream_apps.declare.alerts import ALERT_ROW, ALERTS_TOPIC, ROW_HEADER
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.worker.operators.protocol import (
-    Copies,
-    EncodedColumns,
-    EncodedRecords,
-    StageOutput,
-)
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, StageOutput
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,23 +27,13 @@ class TopicEncoders:
 
 
 def encode_output(
-    output: StageOutput, plan: TopicPlan, writers: TopicEncoders, partitions: Mapping[str, int]
+    output: StageOutput, plan: TopicPlan, writers: TopicEncoders
 ) -> list[EncodedColumns | EncodedRecords]:
     """Encode an output in the order in which it must be published. CPU-bound: run it in a thread.
 
-    ``partitions`` has the partition count of each rekeyed topic. Rows that are too large for Kafka are added to
-    ``output.failures``.
+    Rows that are too large for Kafka are added to ``output.failures``.
     """
-    parts = [(p.result_topic, record_keys(columns, p.key), columns) for p, columns in output.rows]
-    encoded: list[EncodedColumns | EncodedRecords] = [
-        EncodedColumns(topic, keys, writers.encoders[topic].encode(columns)) for topic, keys, columns in parts
-    ]
-    encoded += [_encode_alerts(alerts, writers) for alerts in output.alerts]
-    encoded += [
-        EncodedColumns(plan.late_topic, keys, writers.encoders[plan.late_topic].encode(columns))
-        for keys, columns in output.late
-    ]
-    encoded += [encode_deletions(p, writers.encoders[p.result_topic], rows) for p, rows in output.deleted]
+    encoded = [_encode_alerts(alerts, writers) for alerts in output.alerts]
     encoded += [records.encode(writers.encoders[records.topic].schema_id) for records in output.plain]
     for changes in output.changes:
         encoded += changes.encode(writers.encoders, plan.topic, output.failures)
@@ -59,8 +42,6 @@ def encode_output(
     if dead := output.dead + output.failures:
         letters = [ProducerRecord(letter.key, writers.dead_letter.write(letter.fields)) for letter in dead]
         encoded.append(EncodedRecords(plan.dead_letter_topic, letters))
-    for copies in output.rekeyed:
-        encoded += _encode_copies(copies, writers, partitions[copies.rekey.topic])
     return encoded
 
 
@@ -75,34 +56,6 @@ def _encode_alerts(alerts: Mapping[str, Column], writers: TopicEncoders) -> Enco
         for key, value, row in zip(keys.tolist(), values.tolist(), rows.tolist(), strict=True)
     ]
     return EncodedRecords(writers.alerts, records)
-
-
-def _encode_copies(
-    copies: Copies, writers: TopicEncoders, partitions: int
-) -> Iterator[EncodedColumns | EncodedRecords]:
-    """Yield the copies, and then a tick for every partition."""
-    rekey = copies.rekey
-    if copies.columns:
-        values = encode_with_blanks(writers.encoders[rekey.topic], copies.columns)
-        yield EncodedColumns(rekey.topic, record_keys(copies.columns, rekey.key), values)
-    if copies.watermark is not None:
-        numbers = {TICK_HEADER: copies.watermark, UPSTREAM_HEADER: copies.partition}
-        if rekey.announces_generation:
-            numbers[GENERATION_HEADER] = copies.generation
-        headers = tuple((name, b"%d" % number) for name, number in numbers.items())
-        yield EncodedRecords(rekey.topic, [ProducerRecord(None, None, headers, partition=p) for p in range(partitions)])
-
-
-def encode_deletions(pipeline: PipelineOutline, encoder: Encoder, rows: Mapping[str, Column]) -> EncodedRecords:
-    """Return the records that delete rows. ``encoder`` is that of the pipeline's result topic.
-
-    ``rows`` has the key fields, ``window_start`` and ``window_end`` of the rows, and the ``generation``, ``source_partition``
-    and ``source_offset`` of what has made them obsolete. Other columns are ignored.
-    """
-    fields = {spec.name: spec for spec in encoder.layout.columns}
-    blanks = {name: blank_column(fields[name], len(rows["window_start"])) for name in blank_fields(fields)}
-    values = encoder.encode({name: blanks[name] if name in blanks else rows[name] for name in fields})
-    return as_deletions(pipeline.result_topic, record_keys(rows, pipeline.key), values)
 
 
 def as_deletions(topic: str, keys: Spans, values: Spans) -> EncodedRecords:

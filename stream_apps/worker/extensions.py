@@ -1,9 +1,7 @@
-"""What an engine adds to a worker besides its operators: timers, background services, and options of the clients."""
+"""What tables and views add to a worker besides their operators: timers, background services, and options of the clients."""
 
-from collections.abc import Iterable, Set
+from collections.abc import Iterable
 from typing import NamedTuple
-
-from faust.types import TP
 
 from fluvial.base.diagnostics.metrics import MetricFamily
 from fluvial.base.transport.app import FetchOptions
@@ -25,9 +23,6 @@ class WorkerExtension:
 
     async def on_assigned(self) -> None:
         """Start what needs partitions. Called after each assignment, before anything is fetched, and after a reload."""
-
-    def wake_for(self, stage: PartitionStage) -> None:
-        """Start the work that is due in a stage which was assigned or flushed, or has processed a batch."""
 
     async def before_batch(self, stage: PartitionStage) -> None:
         """Apply backpressure before a batch is admitted. The wait must end when the flow stops."""
@@ -65,8 +60,3 @@ class WorkerExtension:
     def not_ready_reason(self) -> str | None:
         """Return why it cannot do its work at the moment. It is called in any thread too."""
         return None
-
-    @property
-    def waiting_in_catch_up(self) -> Set[TP]:
-        """The partitions whose old records should not be read for now."""
-        return frozenset()

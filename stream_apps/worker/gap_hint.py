@@ -5,7 +5,6 @@ from dataclasses import dataclass
 
 from faust.types import TP
 
-from fluvial.base.formats.parsing.timestamps import readable_utc
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.gaps import GAP_HINT, Gap
 from fluvial.stream_apps.worker.stage import Branch, PartitionStage
@@ -18,8 +17,8 @@ class GapAdvisor:
     stages: Callable[[], Mapping[TP, PartitionStage]]
 
     def find_readers(self, gap: Gap) -> list[str]:
-        """Return the owners of the steps that need deleted records."""
-        return [stage.rebuilds.owner(branch.head.name) for stage, branch in self._find_branches(gap)]
+        """Return the names of the steps that need deleted records."""
+        return [branch.step.name for _, branch in self._find_branches(gap)]
 
     def can_skip(self, gap: Gap) -> bool:
         """Return whether these steps could continue after the gap."""
@@ -29,29 +28,14 @@ class GapAdvisor:
         """Return the next step."""
         if not all(gap.lost for gap in gaps):
             return f"new rows would lose against those from the longer log: {APPLY_HINT}"
-        return ". ".join([GAP_HINT, *self._describe_missing_states(gaps), *self._describe_skipping(gaps)])
+        return ". ".join([GAP_HINT, *self._describe_missing_states(gaps)])
 
     def _describe_missing_states(self, gaps: Sequence[Gap]) -> Iterator[str]:
         """A plan only reads the manifests of checkpoints, so it does not see that the rest is damaged."""
         branches = (found for gap in gaps for found in self._find_branches(gap))
-        owners = {stage.rebuilds.owner(branch.head.name) for stage, branch in branches if not branch.records}
-        # A declared rekeyed topic is named like a topic, and cannot be rebuilt by name.
-        if names := ",".join(sorted(name for name in owners if "." not in name)):
+        owners = {branch.step.name for _, branch in branches if not branch.records}
+        if names := ",".join(sorted(owners)):
             yield f"If it finds nothing, checkpoints are damaged: `fluvial apply --rebuild {names}`"
-
-    def _describe_skipping(self, gaps: Sequence[Gap]) -> Iterator[str]:
-        """A rebuild would cost pipelines their open windows."""
-        spans = []
-        for gap in gaps:
-            times = [branch.head.newest_ms for _, branch in self._find_branches(gap)]
-            if known_times := [time for time in times if time is not None]:
-                spans.append(_span(gap, min(known_times)))
-        if spans and all(map(self.can_skip, gaps)):
-            options = " ".join(f"--from-available {gap.choice}" for gap in gaps)
-            yield (
-                f"Pipelines can instead keep their open windows: fluvial worker {options}; "
-                f"windows that lack events: {'; '.join(spans)}"
-            )
 
     def _find_branches(self, gap: Gap) -> list[tuple[PartitionStage, Branch]]:
         stage = self.stages().get(TP(gap.topic, gap.partition))
@@ -70,14 +54,3 @@ def _can_skip(stage: PartitionStage, branch: Branch) -> bool:
     recipient = (head.name, stage.rebuilds.generation(head.name))
     shares_names = head.sends_for or any(recipient in other.head.sends_for for other in stage.branches)
     return branch.step.can_skip_records and (bool(head.shares) or not shares_names)
-
-
-def _span(gap: Gap, newest_ms: int) -> str:
-    # The record's timestamp can be the broker's (LogAppendTime): it says when an event was published, not its event time.
-    since = f"event time {readable_utc(newest_ms)}"
-    until = (
-        "the first remaining record"
-        if gap.first_ms is None
-        else f"the records published at {readable_utc(gap.first_ms)}"
-    )
-    return f"{gap.topic}[{gap.partition}] from about {since} to {until}"

@@ -1,10 +1,11 @@
-"""The state of views and pipelines that a worker does not run, as with ``--only`` or for lack of Python code.
+"""The state of tables and views that a worker does not run, as with ``--only`` or for lack of Python code.
 
 Kafka may have deleted the records from which it was computed. So it passes unchanged from checkpoint to checkpoint, with its own
-offset, until its owner returns or `fluvial apply` raises the owner's generation.
+offset, until its owner returns or `fluvial apply` raises the owner's generation. The same holds for state that only
+earlier releases could run: `fluvial apply` converts it.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 Components = Mapping[str, Mapping[str, Any]]
@@ -14,23 +15,6 @@ IS_LEFT_OUT = "is_left_out"
 PAUSED = "paused"
 
 
-def repetition_name(follower: str, head: str) -> str:
-    """Return the name of the operator that computes the rows of ``head`` again, for a follower that is behind."""
-    return f"{follower}:{head}"
-
-
-def select_left_out(components: Components, running_owners: Mapping[str, str]) -> Components:
-    """Return the components to pass on. ``running_owners`` has the owner of each operator that the worker runs."""
-    left_out = {}
-    for name, component in components.items():
-        head = component["head"]
-        if component["owner"] in running_owners.values() or head not in components:
-            continue
-        left_out[name] = {**component, IS_LEFT_OUT: True}
-        repetition = repetition_name(name, head)
-        is_repetition = name.endswith(repetition_name("", head))
-        if head in running_owners and not is_repetition and repetition not in components:
-            # The head goes on. To catch up, its follower will need the head's state at the follower's offset.
-            state_of_head = {key: components[head][key] for key in ("fingerprint", "arrays")}
-            left_out[repetition] = left_out[name] | state_of_head
-    return left_out
+def select_left_out(components: Components, running_names: Collection[str]) -> Components:
+    """Return the components to pass on, in a stage that runs the steps with these names."""
+    return {name: {**one, IS_LEFT_OUT: True} for name, one in components.items() if one["owner"] not in running_names}

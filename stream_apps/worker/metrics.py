@@ -3,17 +3,15 @@
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from faust.types import TP
 
 from fluvial.base.diagnostics import metrics
 from fluvial.base.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily, MetricSpec
-from fluvial.base.formats.columnar.records import Column, Longs, Spans
-from fluvial.base.transport.dead_letters import named_pipelines
-from fluvial.stream_apps.plan.outlines import PipelineOutline
+from fluvial.base.formats.columnar.records import Spans
+from fluvial.base.transport.dead_letters import list_named_readers
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.stream_apps.worker.stage import PartitionStage
 
@@ -21,63 +19,45 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 OUTCOMES = {
     "aggregated": "aggregated",
     "duplicates": "duplicate",
-    "late": "late",
     "dead_lettered": "dead_lettered",
     "ticks": "tick",
     "filtered": "filtered",
 }
-REPAIR_OUTCOMES = ("repaired", "unrepairable")
 # Of these gauges, the worst partition counts. The others are added up.
-MAXIMA = (metrics.EVENT_TIME_LAG, metrics.CHECKPOINT_AGE, metrics.VIEW_LAG)
+MAXIMA = (metrics.CHECKPOINT_AGE, metrics.VIEW_LAG)
 # These are reported even without a sample.
 TOPIC_COUNTERS = (metrics.RECORDS, metrics.CHECKPOINTS, metrics.CHECKPOINT_FAILURES, metrics.CHECKPOINT_BYTES)
 COUNTERS = (
     *TOPIC_COUNTERS,
-    *(metrics.EVENTS, metrics.WORKER_ROWS, metrics.ALERTS, metrics.REPAIRS),
+    *(metrics.EVENTS, metrics.ALERTS),
     *(metrics.VIEW_CPU, metrics.VIEW_CHANGES, metrics.VIEW_FAILURES),
 )
 PARTITION_GAUGES = (
     *MAXIMA,
-    *(metrics.WATERMARK, metrics.SKIPPED, metrics.LEDGER_DIFFERENCE, metrics.LEFT_OUT),
-    *(metrics.OPEN_WINDOWS, metrics.JOIN_EVENTS, metrics.REPAIR_PENDING),
+    *(metrics.SKIPPED, metrics.LEDGER_DIFFERENCE, metrics.LEFT_OUT),
     *(metrics.VIEW_BYTES, metrics.TABLE_BYTES, metrics.VIEW_ISOLATED, metrics.VIEW_PAUSED),
 )
 
 
-class CorrectedRows(Protocol):
-    """Rows that replace those in a pipeline's table."""
-
-    @property
-    def pipeline(self) -> PipelineOutline: ...
-    @property
-    def rows(self) -> Mapping[str, Column]: ...
-
-
 @dataclass(slots=True)
 class _PartitionStatus:
-    """A partition after its last batch: ledger, event time, and since when no checkpoint covers its state."""
+    """A partition after its last batch: its ledger and gauges, and since when no checkpoint covers its state."""
 
     ledger: dict[str, dict[str, int]]
-    newest_ms: int | None
     skipped: int
     gauges: list[tuple[MetricSpec, str, float]]
-    pending_corrections: int
     views_behind_since_ms: dict[str, int | None]
     view_cpu_seconds: dict[str, float]
     uncovered_since: float | None = None
 
     def list_samples(self, tp: TP, now: float, clock: float) -> Iterator[tuple[MetricSpec, tuple[str, ...], float]]:
         """Yield its gauges with their labels. ``now`` is in seconds since 1970, and ``clock`` is monotonic."""
-        if self.newest_ms is not None:
-            yield metrics.WATERMARK, (tp.topic, str(tp.partition)), self.newest_ms / 1000
-            yield metrics.EVENT_TIME_LAG, (tp.topic,), now - self.newest_ms / 1000
         yield metrics.SKIPPED, (tp.topic,), self.skipped
         yield metrics.CHECKPOINT_AGE, (tp.topic,), 0.0 if self.uncovered_since is None else clock - self.uncovered_since
-        for pipeline, counts in self.ledger.items():
+        for view, counts in self.ledger.items():
             difference = counts["records"] - sum(counts.get(name, 0) for name in OUTCOMES)
             # Two partitions' differences must not cancel each other.
-            yield metrics.LEDGER_DIFFERENCE, (tp.topic, pipeline), abs(difference)
-            yield metrics.REPAIR_PENDING, (pipeline,), counts.get("repair_pending", 0)
+            yield metrics.LEDGER_DIFFERENCE, (tp.topic, view), abs(difference)
         for view, since_ms in self.views_behind_since_ms.items():
             yield metrics.VIEW_LAG, (view,), 0.0 if since_ms is None else now - since_ms / 1000
         for metric, owner, value in self.gauges:
@@ -115,16 +95,9 @@ class WorkerMetrics:
                     self._add(metric, 0, *labels)
             for view in now.view_cpu_seconds:
                 self._add(metrics.VIEW_CPU, 0, view)
-            correcting = {one.step.owner for one in stage.branches if one.head.count_corrections() is not None}
-            for pipeline in now.ledger:
+            for view in now.ledger:
                 for outcome in OUTCOMES.values():
-                    self._add(metrics.EVENTS, 0, stage.plan.topic, pipeline, outcome)
-                for outcome in REPAIR_OUTCOMES if pipeline in correcting else ():
-                    self._add(metrics.REPAIRS, 0, pipeline, outcome)
-                followers = (one for step in stage.plan.steps if step.owner == pipeline for one in step.followers)
-                for rule in (name for follower in followers for name in follower.rule_names):
-                    for state in ("firing", "resolved", "withdrawn"):
-                        self._add(metrics.ALERTS, 0, rule, state)
+                    self._add(metrics.EVENTS, 0, stage.plan.topic, view, outcome)
 
     def revoked(self, tp: TP) -> None:
         """Remove a partition that was revoked."""
@@ -150,26 +123,20 @@ class WorkerMetrics:
             now.uncovered_since = self.clock() if before.uncovered_since is None else before.uncovered_since
             self._seen[_place(stage)] = now
             topic = stage.plan.topic
-            for pipeline, counted in now.ledger.items():
-                earlier = before.ledger.get(pipeline, {})
+            for view, counted in now.ledger.items():
+                earlier = before.ledger.get(view, {})
                 if counted.get("covered", 0) < earlier.get("covered", 0):  # a view repeats records after a failure
-                    now.ledger[pipeline] = earlier
+                    now.ledger[view] = earlier
                     continue
                 for name, outcome in OUTCOMES.items():
                     if increase := counted.get(name, 0) - earlier.get(name, 0):
-                        self._add(metrics.EVENTS, increase, topic, pipeline, outcome)
-            for p, columns in out.rows:
-                final = columns["final"]
-                assert isinstance(final, Longs)
-                done = int(final.values.sum())
-                self._add(metrics.WORKER_ROWS, done, p.name, "final")
-                self._add(metrics.WORKER_ROWS, len(final) - done, p.name, "early")
+                        self._add(metrics.EVENTS, increase, topic, view, outcome)
             for metric, labels, amount in out.counts:
                 self._add(metric, amount, *labels)
             for view, seconds in now.view_cpu_seconds.items():
                 self._add(metrics.VIEW_CPU, max(seconds - before.view_cpu_seconds.get(view, 0.0), 0.0), view)
             for report in out.failures:
-                for owner in named_pipelines(report.fields["error_message"]):
+                for owner in list_named_readers(report.fields["error_message"]):
                     self._add(metrics.VIEW_FAILURES, 1, owner)
             for alerts in out.alerts:
                 rules = alerts["rule"]
@@ -182,22 +149,6 @@ class WorkerMetrics:
 
     def _add(self, metric: MetricSpec, amount: float, *labels: str) -> None:
         self._counters.setdefault(metric, LabelledCounter(metric)).add(amount, *labels)
-
-    def repair(self, stage: PartitionStage, corrections: Sequence[CorrectedRows]) -> None:
-        """Count a finished job of the repair."""
-        ledger = stage.ledger()
-        with self._lock:
-            if (status := self._seen.get(_place(stage))) is None:
-                return
-            for pipeline, counts in ledger.items():
-                for outcome in REPAIR_OUTCOMES:
-                    increase = counts.get(outcome, 0) - status.ledger[pipeline].get(outcome, 0)
-                    self._add(metrics.REPAIRS, increase, pipeline, outcome)
-            status.ledger = ledger
-            for correction in corrections:
-                self._add(
-                    metrics.WORKER_ROWS, len(correction.rows["window_start"]), correction.pipeline.name, "corrected"
-                )
 
     def checkpoint(self, stage: PartitionStage, covers: int, size: int, stalled_seconds: float) -> None:
         """Count a checkpoint that Kafka has acknowledged, of the state before offset ``covers``."""
@@ -229,7 +180,6 @@ class WorkerMetrics:
         for collect in self.collectors:
             yield from collect()
         yield from (MetricFamily(metric, dict(samples)) for metric, samples in gauges.items())
-        yield MetricFamily(metrics.ALERT_CORRECTIONS, {(): sum(s.pending_corrections for s in seen.values())})
         yield MetricFamily(metrics.WORKER_UNFINISHED, {(): self.unfinished})
         yield MetricFamily(metrics.WORKER_BATCH_RECORDS, {(): self.batch_records})
         yield MetricFamily(metrics.WORKER_BATCH_SECONDS, {(): self.batch_seconds})
@@ -244,10 +194,8 @@ def _place(stage: PartitionStage) -> TP:
 def _partition_status(stage: PartitionStage) -> _PartitionStatus:
     return _PartitionStatus(
         stage.ledger(),
-        stage.newest_ms,
         stage.skipped,
         [*stage.gauges(), *_list_isolation_gauges(stage)],
-        stage.count_open_requests(),
         _find_views_behind(stage),
         {view: meter.total.cpu_seconds for view, meter in stage.usage.meters.items()},
     )
@@ -256,8 +204,8 @@ def _partition_status(stage: PartitionStage) -> _PartitionStatus:
 def _list_isolation_gauges(stage: PartitionStage) -> Iterator[tuple[MetricSpec, str, float]]:
     for branch in stage.branches:
         if branch.step.can_be_isolated:
-            yield metrics.VIEW_ISOLATED, branch.step.owner, int(branch.is_suspended and branch.pause is None)
-            yield metrics.VIEW_PAUSED, branch.step.owner, int(branch.pause is not None)
+            yield metrics.VIEW_ISOLATED, branch.step.name, int(branch.is_suspended and branch.pause is None)
+            yield metrics.VIEW_PAUSED, branch.step.name, int(branch.pause is not None)
 
 
 def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
@@ -267,5 +215,5 @@ def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
     for branch in stage.branches:
         if branch.head.lag_metric is metrics.VIEW_LAG:
             has_unread = stage.is_backlog or branch.next_offset < live_offset
-            times[branch.step.owner] = branch.head.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
+            times[branch.step.name] = branch.head.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
     return times

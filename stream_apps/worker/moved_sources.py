@@ -1,4 +1,4 @@
-"""Refuse a view or pipeline that was edited to read other topics, without `fluvial apply`.
+"""Refuse a view that was edited to read other topics, without `fluvial apply`.
 
 A stage compares declarations with its own checkpoint, in which such a step looks new. Its rows would mix with the former ones.
 """
@@ -17,18 +17,18 @@ def require_same_sources(
     plans: Mapping[str, TopicPlan], deployment: DeploymentRecord, manifests: Mapping[StateId, Manifest]
 ) -> None:
     """Raise a `CheckpointError` if all states of a step's generation are in topics that it does not read."""
-    owners = {step.name: step.owner for plan in plans.values() for step in plan.steps}
+    names = {step.name for plan in plans.values() for step in plan.steps}
     sources = {(step.name, topic) for topic, plan in plans.items() for step in plan.steps}
     places_by_step = defaultdict(list)
     for place, manifest in manifests.items():
         if place.generation != deployment.worker_generation or place.is_seed:
             continue
         for name, component in manifest.values["components"].items():
-            if name in owners and component.get("generation", place.generation) == deployment.generation(owners[name]):
+            if name in names and component.get("generation", place.generation) == deployment.generation(name):
                 places_by_step[name].append(place)
     for name, places in places_by_step.items():
         if not any((name, place.topic) in sources for place in places):
             raise CheckpointError(
-                f"{owners[name]} has changed since the last checkpoint of {places[0]}: it no longer reads that topic",
+                f"{name} has changed since the last checkpoint of {places[0]}: it no longer reads that topic",
                 hint=APPLY_HINT,
             )

@@ -24,7 +24,7 @@ class PartitionState:
     checkpointing: asyncio.Lock = field(default_factory=asyncio.Lock)
     checkpointed: int = -1
     checkpointed_erasures: int = 0
-    # Until its first batch: the pipelines and views that neither its checkpoint nor a rebuild has recorded.
+    # Until its first batch: the views that neither its checkpoint nor a rebuild has recorded.
     new_steps: frozenset[str] = frozenset()
     # Since when its regular checkpoint waits for the end of a backlog.
     postponed_since: float | None = None
@@ -35,7 +35,6 @@ class PartitionState:
     is_revoked: bool = False
     # The number of the last seal at which it has stopped.
     seal: int = 0
-    has_new_repairs: bool = False
     # The newest batches, if their processing has not started. They are processed together.
     waiting: list[FetchedBatch] = field(default_factory=list)
     # Set when these should not wait for further ones.
@@ -67,7 +66,7 @@ class PartitionState:
 
 
 def _count_erasures(stage: PartitionStage) -> int:
-    return sum(operator.erasures for branch in stage.branches for operator in branch.operators)
+    return sum(branch.head.erasures for branch in stage.branches)
 
 
 def start_task[T](work: Coroutine[Any, Any, T], running: set[asyncio.Task[Any]]) -> asyncio.Task[T]:

@@ -41,12 +41,12 @@ class Publishers:
             limits = PublisherLimits(linger_ms, MAX_IN_FLIGHT_RECORDS)
             for extension in context.extensions:
                 limits = extension.adjust_publisher(limits)
-            # Gapless: a tick must not overtake records that failed before it.
+            # Gapless: a mark must not overtake records that failed before it.
             self._main = await self._open(open_publisher(context.kafka, gapless=True, **limits._asdict()))
         return self._main
 
     async def ensure_side(self) -> Publisher:
-        """Return the publisher of checkpoints, ticks and the like. Their failure must not stop that of the results."""
+        """Return the publisher of checkpoints and the like. Their failure must not stop that of the results."""
         if self._side is None:
             context = self._context
             # The end of a bounded run waits for several round trips of each checkpoint.

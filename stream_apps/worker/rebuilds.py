@@ -17,7 +17,7 @@ from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.upgrade.owners import add_owners
 from fluvial.stream_apps.worker.first_offsets import FirstOffsets
-from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED, repetition_name
+from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY, attach_sources
 
@@ -36,7 +36,7 @@ def list_needed_seeds(deployment: DeploymentRecord, topic: str) -> set[str]:
 
 
 def select_sql_components(snapshot: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the states of the tables and views in a checkpoint, without those of pipelines."""
+    """Return the states of the tables and views in a checkpoint. Those of earlier releases may have further ones."""
     descriptions = snapshot.get("declared", {})
     return {
         name: component
@@ -48,7 +48,7 @@ def select_sql_components(snapshot: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def drop_moved_components(snapshot: Mapping[str, Any], deployment: DeploymentRecord) -> Mapping[str, Any]:
-    """Return a checkpoint without the tables and views that a resize has moved since. Pipelines stay in its topic."""
+    """Return a checkpoint without the tables and views that a resize has moved since."""
     if snapshot.get(DIVISION, 0) >= deployment.division.number:
         return snapshot
     moved_names = select_sql_components(snapshot)
@@ -59,19 +59,9 @@ def drop_moved_components(snapshot: Mapping[str, Any], deployment: DeploymentRec
     return {**snapshot, **remaining}
 
 
-def operator_owners(plan: TopicPlan) -> dict[str, str]:
-    """Return the pipeline or rekeyed topic whose rebuild replaces an operator's state, by the operator's name."""
-    owners: dict[str, str] = {}
-    for step in plan.steps:
-        owners |= dict.fromkeys((step.name, *step.exclusive_names), step.owner)
-        for follower in step.followers:
-            owners |= dict.fromkeys((follower.name, repetition_name(follower.name, step.name)), follower.owner)
-    return owners
-
-
 def view_generations(plans: Iterable[TopicPlan], deployment: DeploymentRecord) -> dict[str, int]:
     """Return the generation of each view and stored table of some plans."""
-    return {name: deployment.generation(name) for plan in plans for name in plan.erasing_steps}
+    return {step.name: deployment.generation(step.name) for plan in plans for step in plan.steps}
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,14 +77,13 @@ class _Seed:
 
 
 class StageRebuilds:
-    """The rebuilds of the operators of one partition. Pipelines ignore the ``erased`` records, views their own."""
+    """The rebuilds of the operators of one partition. ``skipped_by_views`` has the erased records that each ignores."""
 
     def __init__(
         self,
         plan: TopicPlan,
         partition: int,
         deployment: DeploymentRecord,
-        erased: ErasedOffsets = NOTHING_ERASED,
         skipped_by_views: Mapping[str, ErasedOffsets] | None = None,
         *,
         first_offsets: FirstOffsets | None = None,
@@ -103,24 +92,22 @@ class StageRebuilds:
         self._place = f"{plan.topic}[{partition}]"
         self._partition = partition
         self._is_routed = plan.is_routed
-        self._erased = erased.get((plan.topic, partition), _NO_OFFSETS)
+        self._names = [step.name for step in plan.steps]
         self._skipped_by_views = {
             name: _list_skipped((skipped_by_views or {}).get(name, NOTHING_ERASED), plan, partition)
-            for name in plan.erasing_steps
+            for name in self._names
         }
-        self._has_sql_steps = bool(plan.erasing_steps)
-        self._owners = operator_owners(plan)
         self._rereading = {
-            operator: one
-            for operator, owner in self._owners.items()
-            if owner in deployment.rebuilds
-            for one in deployment.rebuilds[owner].inputs
+            name: one
+            for name in self._names
+            if name in deployment.rebuilds
+            for one in deployment.rebuilds[name].inputs
             if one.topic == plan.topic and partition < len(one.end_offsets)
         }
         self._seeded = {
-            owner: _Seed(one, deployment.rebuilds[owner].is_unfinished)
-            for operator, owner in self._owners.items()
-            if (one := self._rereading.get(operator)) and (one.seed or deployment.rebuilds[owner].archive)
+            name: _Seed(one, deployment.rebuilds[name].is_unfinished)
+            for name, one in self._rereading.items()
+            if one.seed or deployment.rebuilds[name].archive
         }
         for step in plan.steps:
             if step.source in self._rereading and (table := deployment.table_rebuild(step.source)).differs_from_log:
@@ -135,25 +122,16 @@ class StageRebuilds:
             for owner, by_topic in (first_offsets or {}).items()
             if partition < len(by_topic.get(plan.topic, ()))
         }
-        self._event_time = plan.event_time
-
-    def owner(self, operator: str) -> str:
-        """Return the `Step.owner` of an operator."""
-        return self._owners.get(operator, operator)
 
     def generation(self, operator: str) -> int:
         """Return the generation of an operator's state."""
-        return self.deployment.generation(self.owner(operator))
+        return self.deployment.generation(operator)
 
     def first_offset(self, operator: str) -> int:
         """Return where an operator without a state starts. It is the same for all workers, and so are its rows."""
         if operator in self._rereading:
             return self._rereading[operator].first_offsets[self._partition]
-        return self._first_offsets.get(self.owner(operator), 0)
-
-    def is_rereading(self, operator: str, offset: int) -> bool:
-        """Return whether an operator at this offset has yet to read records that its former generation had."""
-        return operator in self._rereading and offset < self._rereading[operator].end_offsets[self._partition]
+        return self._first_offsets.get(operator, 0)
 
     def current_components(self, snapshot: Mapping[str, Any]) -> dict[str, Any]:
         """Return the states in a checkpoint, except those that a rebuild has replaced.
@@ -161,21 +139,19 @@ class StageRebuilds:
         Raises:
             CheckpointError: one is of a rebuild that the record lacks, so new rows would lose against the table's.
         """
-        if not self._has_sql_steps:
-            snapshot = drop_moved_components(snapshot, self.deployment)
         components = {}
         for name, component in add_owners(attach_sources(snapshot["components"])).items():
             stored = component.get("generation", snapshot["generation"])
             former = FORMER_PREFIX + name.removeprefix(FORMER_PREFIX)
             is_running = not component.get(IS_LEFT_OUT) and PAUSED not in component
-            if is_running and former in self._owners and stored == self.generation(former):
+            if is_running and former in self._names and stored == self.generation(former):
                 components[former] = {**component, "owner": former, "head": former}
             if name == former:
                 continue
-            current = self.deployment.generation(self._owners.get(name, component["owner"]))
-            if stored > current and name in self._owners:
+            current = self.deployment.generation(component["owner"])
+            if stored > current and name in self._names:
                 raise CheckpointError(
-                    f"{self._owners[name]} has generation {stored} in the checkpoint of {self._place}, "
+                    f"{name} has generation {stored} in the checkpoint of {self._place}, "
                     f"but {current} in the deployment that this worker has read",
                     hint=f"start the worker again; if that does not help, {APPLY_HINT}",
                 )
@@ -189,13 +165,13 @@ class StageRebuilds:
 
     def list_seeds_since(self, earlier: "StageRebuilds") -> list[str]:
         """Return the seeds of the unfinished rebuilds that an earlier stage of the partition does not run."""
-        running = {(owner, earlier.generation(name)) for name, owner in earlier._owners.items()}
+        running = {(name, earlier.generation(name)) for name in earlier._names}
         seeds = [one for owner, one in self._seeded.items() if (owner, self.generation(owner)) not in running]
         return sorted({seed.name for seed in seeds if seed.is_unfinished})
 
     def list_ended_operators(self, snapshot: Mapping[str, Any] | None) -> set[str]:
         """Return the former versions of views of which a checkpoint has no state."""
-        names = {name for name in self._owners if name.startswith(FORMER_PREFIX)}
+        names = {name for name in self._names if name.startswith(FORMER_PREFIX)}
         return names.difference(self.current_components(snapshot) if snapshot and names else ())
 
     def with_seeds(
@@ -217,8 +193,7 @@ class StageRebuilds:
 
     def _find_unseeded(self, snapshot: Mapping[str, Any] | None) -> dict[str, _Seed]:
         stored = self.current_components(snapshot) if snapshot and self._seeded else {}
-        stored_owners = {self._owners.get(name) for name in stored}
-        return {owner: seed for owner, seed in self._seeded.items() if owner not in stored_owners}
+        return {owner: seed for owner, seed in self._seeded.items() if owner not in stored}
 
     def read_events_of(self, view: str, others: Iterable[tuple[str, int]]) -> None:
         """Let a view read the erased records that some generations of other views read. The erasure's mark removes them."""
@@ -236,24 +211,10 @@ class StageRebuilds:
             return bool((offsets < np.take([*origin_offsets, 0], partitions, mode="clip")).all())
         return np.array_equal(of_table[of_table >= first_offset], of_view[of_view >= first_offset])
 
-    def skip_old_events(self, operator: str, batch: StageBatch) -> StageBatch:
-        """Mark what a rebuild must not read again as filtered: erased records, and events before its horizon."""
-        if operator in self._skipped_by_views:
-            offsets = self._skipped_by_views[operator]
-            return _filter_erased(batch, offsets) if len(offsets) else batch
-        if not len(batch) or not self.is_rereading(operator, int(batch.offset[0])):
-            return batch
-        is_old = batch.offset < self._rereading[operator].end_offsets[self._partition]
-        if (horizon := self.deployment.horizon(self._owners[operator])) is not None:
-            is_too_old = batch.events.longs(self._event_time).values < horizon.skipped_before
-            batch = _filter_events(batch, is_old & is_too_old)
-        is_erased = is_old & (batch.kind == EVENT) & np.isin(batch.offset, self._erased)
-        if not is_erased.any():
-            return batch
-        # They still advance the partition's time (R46). If the windows of other keys closed at later offsets than before,
-        # a rollup that continues would take their rows for new ones (R47).
-        ticks = np.where(is_erased, batch.events.longs(self._event_time).values, batch.tick)
-        return replace(_filter_events(batch, is_erased), tick=ticks)
+    def skip_erased(self, operator: str, batch: StageBatch) -> StageBatch:
+        """Mark the erased records that an operator must not read as filtered."""
+        offsets = self._skipped_by_views[operator]
+        return _filter_erased(batch, offsets) if len(offsets) else batch
 
 
 def _list_skipped(erased: ErasedOffsets, plan: TopicPlan, partition: int) -> I64:

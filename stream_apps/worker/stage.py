@@ -2,9 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
-from dataclasses import asdict, replace
-from typing import Any, cast
+from dataclasses import replace
+from typing import Any
 
 import numpy as np
 
@@ -13,7 +12,7 @@ from fluvial.base.diagnostics.metrics import LEFT_OUT, MetricSpec
 from fluvial.base.formats.columnar.records import I64, RecordColumns, RowError, before_offset
 from fluvial.base.formats.division import SLOT_BITS
 from fluvial.base.transport.dead_letter_limit import CheckedRecords, DeadLetterLimit
-from fluvial.base.transport.dead_letters import dead_letters, name_pipelines, packed_dead_letters
+from fluvial.base.transport.dead_letters import dead_letters, name_readers, packed_dead_letters
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.errors import CheckpointError
 from fluvial.settings import WorkerSettings
@@ -27,16 +26,13 @@ from fluvial.stream_apps.worker.isolation.suspended import Pause, can_pause
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch, Unpacked, take_batch
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.operators.protocol import (
-    EngineTables,
     Flow,
-    Follower,
     Operator,
     OperatorContext,
     StageOutput,
     ignore_progress,
 )
 from fluvial.stream_apps.worker.operators.registry import build_graph, build_operator
-from fluvial.stream_apps.worker.placement import PLACEMENT, EventPlacement, Partitioning, count_placement
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds
 from fluvial.stream_apps.worker.stage_state import BranchCodec
 from fluvial.stream_apps.worker.usage import USAGE
@@ -46,7 +42,7 @@ __all__ = ["Branch", "EventDecoder", "PartitionStage"]
 
 
 class PartitionStage:
-    """Runs the tables, views and pipelines of one partition of a source topic, each as a `Branch`. Not thread-safe.
+    """Runs the tables and views of one partition of a source topic, each as a `Branch`. Not thread-safe.
 
     Branches that were added later, or left out for a while, are behind the others. They get their records through
     `catch_up`, so that `process` can continue with the live ones meanwhile. For suspended branches, see `isolation`.
@@ -61,10 +57,7 @@ class PartitionStage:
         limit: DeadLetterLimit,
         max_ahead_ms: int,
         generation: int = 0,
-        upstream_partitions: int = 0,
-        partitioning: Partitioning | None = None,
         rebuilds: StageRebuilds | None = None,
-        lookups: EngineTables | None = None,
         partitions: Mapping[str, int] | None = None,
         settings: WorkerSettings | None = None,
         branches: Sequence[Branch] | None = None,
@@ -85,9 +78,7 @@ class PartitionStage:
             plan=plan,
             partition=partition,
             generation=generation,
-            upstream_partitions=upstream_partitions,
             deployment=self.rebuilds.deployment,
-            lookups=lookups,
             partitions=partitions or {},
             settings=settings or WorkerSettings(),
         )
@@ -101,8 +92,6 @@ class PartitionStage:
         # How many offsets followed the last batch when it was fetched, and the timestamp of its last record.
         self.unread_offsets = 0
         self.newest_record_ms: int | None = None
-        self._partitioning = partitioning
-        self.placement = EventPlacement()
         #: Whether `join_views` is due even without a batch, as for a view that was suspended in the checkpoint.
         self.has_restored_copies = False
         self.report_progress: Callable[[], None] = ignore_progress
@@ -117,21 +106,13 @@ class PartitionStage:
         self.branches: list[Branch] = list(branches)
 
     def operators_of[OperatorT: Operator](self, kind: type[OperatorT]) -> list[OperatorT]:
-        """Return the publishing operators of a class, for the background tasks that belong to it."""
-        operators = [operator for branch in self._publishing_branches() for operator in branch.operators]
-        return [operator for operator in operators if isinstance(operator, kind)]
+        """Return the operators of a class, for the background tasks that belong to it."""
+        return [branch.head for branch in self.branches if isinstance(branch.head, kind)]
 
     def new_branch(self, step: Step, predecessor: Operator | None = None) -> Branch:
         """Return a branch with an empty state; but see `OperatorContext.predecessor`."""
-
-        def build(step: Step, head: Operator | None) -> Operator:
-            generation = self.rebuilds.deployment.generation(step.owner)
-            context = replace(self._context, generation=generation, head=head, predecessor=predecessor)
-            return build_operator(step, context)
-
-        head = build(step, None)
-        followers = [cast(Follower, build(follower, head)) for follower in step.followers]
-        return Branch(step, head, followers, self.rebuilds.first_offset(head.name))
+        context = replace(self._context, generation=self.rebuilds.generation(step.name), predecessor=predecessor)
+        return Branch(step, build_operator(step, context), self.rebuilds.first_offset(step.name))
 
     def with_branches(self, branches: Sequence[Branch]) -> "PartitionStage":
         """Return a stage of the same partition in which a lane can `advance` other branches."""
@@ -141,7 +122,6 @@ class PartitionStage:
             self._decoder,
             limit=self.limit,
             max_ahead_ms=self.max_ahead_ms,
-            upstream_partitions=self._context.upstream_partitions,
             rebuilds=self.rebuilds,
             branches=branches,
         )
@@ -152,13 +132,10 @@ class PartitionStage:
         # A new list, because other threads may be reading this one.
         self.branches = [replacements.get(branch, branch) for branch in self.branches]
 
-    def _publishing_branches(self) -> list[Branch]:
-        return [branch for branch in self.branches if branch.repeats is None]
-
     def live_branches(self) -> list[Branch]:
         """Return the branches that are not catching up."""
         live_offset = self.live_offset
-        return [branch for branch in self._publishing_branches() if branch.next_offset == live_offset]
+        return [branch for branch in self.branches if branch.next_offset == live_offset]
 
     # --- offsets
 
@@ -189,12 +166,6 @@ class PartitionStage:
         """Whether a branch needs `catch_up`."""
         return self.catch_up_offset < self.live_offset
 
-    @property
-    def newest_ms(self) -> int | None:
-        """The event time (epoch ms) that the partition has reached; None before the first event or tick."""
-        times = [branch.head.newest_ms for branch in self._publishing_branches()]
-        return max((time for time in times if time is not None), default=None)
-
     def branches_before(self, offset: int) -> list[Branch]:
         """Return the branches that need records before an offset."""
         return [branch for branch in self.branches if branch.next_offset < offset]
@@ -207,19 +178,12 @@ class PartitionStage:
             branch.skipped += first - branch.next_offset
             branch.next_offset = first
             branch.saved = None
-        self._end_repetitions()
 
     # --- batches
 
     def validate(self, records: RecordColumns) -> tuple[StageBatch, list[RowError]]:
-        """Return the valid ticks and events, and an error for each other record. Safe to call while records are processed."""
-        return decode_and_validate(
-            records,
-            self._decoder,
-            self.plan,
-            max_ahead_ms=self.max_ahead_ms,
-            upstream_partitions=self._context.upstream_partitions,
-        )
+        """Return the valid marks and events, and an error for each other record. Safe to call while records are processed."""
+        return decode_and_validate(records, self._decoder, self.plan, max_ahead_ms=self.max_ahead_ms)
 
     def validate_ahead(self, records: RecordColumns) -> None:
         """Decode and validate records for a later `process`. Safe to call while records are processed."""
@@ -235,7 +199,6 @@ class PartitionStage:
 
         Raises:
             BadRangeError, SuspectBatchError: the `limit` refuses them. The state has not changed then.
-            PipelineError: a function of a pipeline fails.
         """
         live_offset = self.live_offset
         early = self._validated_ahead.pop(records.next_offset, None)
@@ -247,14 +210,6 @@ class PartitionStage:
         ):  # the backlog is before the router
             log_end = max(log_end, records.next_offset) + unrouted
         self.ticks += int(((batch.kind != EVENT) & (batch.offset >= live_offset)).sum())
-        if self._partitioning is not None:
-            self.placement = count_placement(
-                self.placement,
-                _from_offset(batch, live_offset),
-                self._partitioning,
-                partition=self.partition,
-                event_time=self.plan.event_time,
-            )
         output = StageOutput(
             dead=dead_letters(records, errors),
             records=len(batch.unpacked.packed.records if batch.unpacked else records),
@@ -298,14 +253,8 @@ class PartitionStage:
         return CheckedRecords(packed.records, [error for error in unpacked.errors if error.row >= first_row], packed)
 
     def catch_up(self, records: RecordColumns, log_end: int = 0) -> StageOutput:
-        """Process the records from `catch_up_offset` on with the branches that are behind; see `process`.
-
-        Raises:
-            PipelineError: a function of a pipeline fails.
-        """
-        output = self.advance(before_offset(records, self.live_offset), log_end)
-        self._end_repetitions()
-        return output
+        """Process the records from `catch_up_offset` on with the branches that are behind; see `process`."""
+        return self.advance(before_offset(records, self.live_offset), log_end)
 
     def advance(self, records: RecordColumns, log_end: int) -> StageOutput:
         """Pass records that the partition has counted already to the branches that lack them."""
@@ -325,7 +274,7 @@ class PartitionStage:
         for offset, group in _group_by_offset(branches).items():
             unseen = _from_offset(whole.batch, offset)
             for name in (branch.head.name for branch in group):
-                batch = self.rebuilds.skip_old_events(name, unseen)
+                batch = self.rebuilds.skip_erased(name, unseen)
                 flows[name] = Flow(records, batch, whole.log_end, whole.output, report_progress=self._end_lap)
             if self._graph is not None:
                 self._graph.process(group, flows, self.stopwatch)
@@ -363,16 +312,15 @@ class PartitionStage:
         self.report_progress()
 
     def _errors_of(self, records: RecordColumns, rejections: Sequence[Rejection]) -> Iterator[RowError]:
-        """Yield one error for each event that is invalid for some pipelines, ascending."""
+        """Yield one error for each event that is invalid for some branches, ascending."""
         by_row: dict[int, list[Rejection]] = {}
         for rejection in rejections:
             for row in np.searchsorted(records.offset, rejection.offsets).tolist():
                 by_row.setdefault(row, []).append(rejection)
-        is_repartitioned = any(pipeline.is_repartitioned for pipeline in self.plan.pipelines)
         for row, reasons in sorted(by_row.items()):
             # An event that is only invalid for some of its readers must not be published again.
-            stage = "validate" if len(reasons) == len(self.branches) and not is_repartitioned else "aggregate"
-            message = name_pipelines(reasons[0].message, [reason.pipeline for reason in reasons])
+            stage = "validate" if len(reasons) == len(self.branches) else "aggregate"
+            message = name_readers(reasons[0].message, [reason.reader for reason in reasons])
             yield RowError(row, stage, reasons[0].error_type, message)
 
     def join_views(self) -> None:
@@ -382,75 +330,53 @@ class PartitionStage:
                 self._graph.join(group, self.report_progress)
         self.has_restored_copies = False
 
-    def _end_repetitions(self) -> None:
-        """Move the followers that have caught up to their heads."""
-        for branch in self.branches:
-            if branch.repeats is not None and branch.next_offset == branch.repeats.next_offset:
-                branch.repeats.followers += branch.followers
-                self.branches = [other for other in self.branches if other is not branch]
-
-    def flush(self, request: Flush, kind: type[Step] | None = None) -> StageOutput:
-        """Return the dirty rows that are due, of all steps or those of one class. They count as published from now on."""
+    def flush(self, request: Flush) -> StageOutput:
+        """Return the marks that are due."""
         output = StageOutput()
-        live_offset = self.live_offset
-        for branch in self._publishing_branches():
-            if kind is not None and not isinstance(branch.step, kind):
-                continue
-            # The next records would replace the early rows of a branch that is catching up.
-            is_behind = branch.next_offset < live_offset and request.reason is not FlushReason.END_OF_RUN
-            # A view only asks for a mark. A pipeline would have rows that count as published, but are not.
-            with isolated(branch.step.owner) if branch.step.can_be_isolated else nullcontext():
-                for operator in branch.operators:
-                    operator.flush(Flush(FlushReason.END_OF_REPAIR) if is_behind else request, output)
+        # The next records would replace the rows of a view that is catching up.
+        for branch in self.branches if request.reason is FlushReason.END_OF_RUN else self.live_branches():
+            with isolated(branch.step.name):
+                branch.head.flush(request, output)
         return output
 
     # --- reports and checkpoints
 
     def ledger(self) -> dict[str, dict[str, int]]:
-        """Return the outcome of every record, by the owner of each step.
+        """Return the outcome of every record, by view.
 
-        records = ticks + aggregated + duplicates + late + dead-lettered + filtered (which is left out while it is 0).
-        It counts everything before ``covered``, which is smaller while a new pipeline catches up. ``skipped`` are
+        records = ticks + aggregated + duplicates + dead-lettered + filtered, where ticks are the marks and other
+        records without a value.
+        It counts everything before ``covered``, which is smaller while a new view catches up. ``skipped`` are
         offsets that were deleted from the log before they were read; they are not among the records.
         """
         ledger = {}
-        for branch in self._publishing_branches():
+        for branch in self.branches:
             if (outcomes := branch.head.ledger()) is not None:
-                ledger[branch.step.owner] = {
+                ledger[branch.step.name] = {
                     "covered": branch.next_offset,
                     "records": branch.records,
                     **outcomes,
                     "dead_lettered": branch.dead_lettered,
                     "skipped": branch.skipped,
                     **({"moved": branch.moved} if branch.moved else {}),
-                    **(branch.head.count_corrections() or {}),
                 }
         return ledger
 
-    def count_open_requests(self) -> int:
-        """Return those of all followers, unless a rebuild keeps their owner's rows out of its table."""
-        return sum(
-            count
-            for branch in self.branches
-            for follower in branch.followers
-            if (count := follower.count_open_requests()) and not self.rebuilds.deployment.is_held(branch.step.owner)
-        )
-
     def gauges(self) -> list[tuple[MetricSpec, str, float]]:
-        """Return the operators' metrics, each with the owner of its step and its value."""
+        """Return the operators' metrics, each with the name of its step and its value."""
         offsets = {component["owner"]: component["next_offset"] for component in self.codec.left_out.values()}
-        offsets |= {branch.step.owner: branch.next_offset for branch in self.branches if branch.pause}
+        offsets |= {branch.step.name: branch.next_offset for branch in self.branches if branch.pause}
         live_offset = self.live_offset
         lags = [(LEFT_OUT, owner, max(live_offset - offset, 0)) for owner, offset in offsets.items()]
         return lags + [
-            (metric, branch.step.owner, value)
-            for branch in self._publishing_branches()
+            (metric, branch.step.name, value)
+            for branch in self.branches
             for metric, value in branch.head.gauges().items()
         ]
 
     def state_bytes(self) -> int:
         """Return the approximate size of a snapshot. Safe to call while records are processed."""
-        return sum(branch.head.state_bytes() for branch in self._publishing_branches())
+        return sum(branch.head.state_bytes() for branch in self.branches)
 
     def snapshot_buffer(self) -> SnapshotBuffer:
         """Return memory for a snapshot. Safe to call while records are processed."""
@@ -480,7 +406,6 @@ class PartitionStage:
             "dead_lettered": self.dead_lettered,
             "skipped": self.skipped,
             "ledger": self.ledger(),
-            PLACEMENT: asdict(self.placement),
             "components": components,
             **({DIVISION: number} if (number := self.rebuilds.deployment.division.number) else {}),
             **({SHARES_BLOCKS: True} if len(self.plan.views) > 1 else {}),
@@ -513,11 +438,9 @@ class PartitionStage:
         self.records, self.ticks, self.dead_lettered = (int(snapshot[f]) for f in ("records", "ticks", "dead_lettered"))
         self.skipped = int(snapshot.get("skipped", 0))
         self._read_offset = int(snapshot.get("read_offset", 0))
-        self.placement = EventPlacement.of_checkpoint(snapshot)
         if USAGE in snapshot:
             self.usage.restore(snapshot[USAGE])
         missing = self.codec.restore(self.branches, snapshot, self.report_progress)
-        self._end_repetitions()
         self.has_restored_copies = any(branch.step.source and not branch.head.shares for branch in self.branches)
         if not self.has_restored_copies:  # comparing these reads files, which a rebalance must not wait for
             self.join_views()

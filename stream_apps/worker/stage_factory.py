@@ -11,8 +11,6 @@ from fluvial.base.transport.passed_ranges import NOTHING_PASSED, PassedRanges
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.first_offsets import FirstOffsets, TableLogs
-from fluvial.stream_apps.worker.operators.protocol import EngineTables
-from fluvial.stream_apps.worker.placement import Partitioning
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds
 from fluvial.stream_apps.worker.stage import PartitionStage
 
@@ -24,12 +22,10 @@ class StageFactory:
     Attributes:
         plans: by topic.
         decoders: by topic.
-        partitions: the partition counts of the source, rekeyed and checkpoint topics.
+        partitions: the partition counts of the source, shuffle and checkpoint topics.
         deployment: the recorded rebuilds.
-        key_fields: the field that is the record key, for the topics in which misplaced events are counted.
-        erased_for_rebuilds: the records that rebuilds of pipelines ignore.
         skipped_by_views: the erased records that each view ignores.
-        first_offsets: where pipelines and tables without a state or a rebuild start.
+        first_offsets: where tables and views without a state or a rebuild start.
         passed: the bad ranges that the limit of dead letters ignores.
     """
 
@@ -38,9 +34,6 @@ class StageFactory:
     decoders: Mapping[str, Decoder]
     partitions: Mapping[str, int]
     deployment: DeploymentRecord
-    key_fields: Mapping[str, str] = field(default_factory=dict)
-    erased_for_rebuilds: ErasedOffsets = field(default_factory=dict)
-    lookups: EngineTables | None = None
     skipped_by_views: Mapping[str, ErasedOffsets] = field(default_factory=dict)
     first_offsets: FirstOffsets = field(default_factory=dict)
     table_logs: TableLogs = field(default_factory=TableLogs)
@@ -52,7 +45,6 @@ class StageFactory:
             self.plans[topic],
             partition,
             self.deployment,
-            self.erased_for_rebuilds,
             self.skipped_by_views,
             first_offsets=self.first_offsets,
         )
@@ -60,7 +52,6 @@ class StageFactory:
     def new_stage(self, topic: str, partition: int, former: PartitionStage | None = None) -> PartitionStage:
         """Return a stage with an empty state; for ``former``, see `PartitionStage`."""
         plan = self.plans[topic]
-        key_field = self.key_fields.get(topic)
         ratio, run = self.settings.dead_letter_ratio, self.settings.dead_letter_run
         return PartitionStage(
             plan,
@@ -69,10 +60,7 @@ class StageFactory:
             limit=DeadLetterLimit(ratio=ratio, run=run, passed=self.passed),
             max_ahead_ms=int(self.settings.max_ahead_seconds * 1000),
             generation=self.settings.generation,
-            upstream_partitions=plan.upstream_partitions(self.partitions),
-            partitioning=Partitioning(key_field, self.partitions[topic]) if key_field else None,
             rebuilds=self.describe_rebuilds(topic, partition),
-            lookups=self.lookups,
             partitions=self.partitions,
             settings=self.settings,
             former=former,

@@ -6,11 +6,12 @@ from typing import Any
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.errors import CheckpointError
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, part_of
+from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.branch import Branch
-from fluvial.stream_apps.worker.left_out import PAUSED, Components, repetition_name, select_left_out
-from fluvial.stream_apps.worker.operators.protocol import Arrays, Operator
-from fluvial.stream_apps.worker.rebuilds import StageRebuilds, operator_owners
+from fluvial.stream_apps.worker.left_out import PAUSED, Components, select_left_out
+from fluvial.stream_apps.worker.operators.protocol import Arrays
+from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX, StageRebuilds
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE, are_equal
 
 
@@ -20,7 +21,6 @@ class BranchCodec:
     Attributes:
         left_out: the restored components of steps that this worker does not run.
         declarations: the `Step.describe` of these.
-        has_outdated_digests: whether it has restored a state whose digest has no suffix, and so misses some edits.
     """
 
     def __init__(self, plan: TopicPlan, partition: int, rebuilds: StageRebuilds) -> None:
@@ -29,51 +29,48 @@ class BranchCodec:
         self._rebuilds = rebuilds
         self.left_out: Components = {}
         self.declarations: dict[str, Any] = {}
-        self.has_outdated_digests = False
 
     def encode(self, branches: Sequence[Branch], buffer: SnapshotBuffer) -> dict[str, dict[str, Any]]:
-        """Return the components of some branches, by operator."""
+        """Return the components of some branches, by name."""
+        return {branch.step.name: self._encode_branch(branch, buffer) for branch in branches}
+
+    def _encode_branch(self, branch: Branch, buffer: SnapshotBuffer) -> dict[str, Any]:
+        operator = branch.head
         return {
-            operator.name: {
-                "fingerprint": operator.fingerprint.digest,
-                "generation": self._rebuilds.generation(operator.name),
-                "next_offset": branch.next_offset,
-                "records": branch.records,
-                "dead_lettered": branch.dead_lettered,
-                "skipped": branch.skipped,
-                **({"moved": branch.moved} if branch.moved else {}),
-                "owner": self._rebuilds.owner(operator.name),
-                "head": branch.step.name,
-                "arrays": operator.state(buffer),
-                **operator.summarize(),
-                **({SHARES: operator.shares} if operator.shares else {}),
-                **({"sends_for": others} if (others := operator.sends_for) else {}),
-                **({PAUSED: branch.pause.reason} if branch.pause else {}),
-            }
-            for branch in branches
-            for operator in branch.operators
+            "fingerprint": operator.fingerprint.digest,
+            "generation": self._rebuilds.generation(operator.name),
+            "next_offset": branch.next_offset,
+            "records": branch.records,
+            "dead_lettered": branch.dead_lettered,
+            "skipped": branch.skipped,
+            **({"moved": branch.moved} if branch.moved else {}),
+            "owner": operator.name,
+            "head": operator.name,
+            "arrays": operator.state(buffer),
+            **operator.summarize(),
+            **({SHARES: operator.shares} if operator.shares else {}),
+            **({"sends_for": others} if (others := operator.sends_for) else {}),
+            **({PAUSED: branch.pause.reason} if branch.pause else {}),
         }
 
     def restore(
-        self, branches: list[Branch], snapshot: Mapping[str, Any], report_progress: Callable[[], None]
+        self, branches: Sequence[Branch], snapshot: Mapping[str, Any], report_progress: Callable[[], None]
     ) -> list[str]:
-        """Restore new branches, and add one for each follower that is behind. Return the names of missing operators."""
+        """Restore new branches. Return the names of those that the snapshot lacks."""
         # Older checkpoints have only the counts of the stage, which are the same except for a branch that was behind.
         counts = {name: snapshot.get(name, 0) for name in ("records", "dead_lettered", "skipped")}
         components = {name: counts | one for name, one in self._rebuilds.current_components(snapshot).items()}
-        self._refuse_moved_pipelines(components)
-        self.left_out = select_left_out(components, operator_owners(self._plan))
+        self.left_out = select_left_out(components, {step.name for step in self._plan.steps})
         self.declarations = {name: one for name, one in snapshot.get("declared", {}).items() if name in self.left_out}
         stored = {branch: components[branch.head.name] for branch in branches if branch.head.name in components}
         for branch, component in stored.items():
             branch.next_offset = int(component["next_offset"])
             self._rebuilds.read_events_of(branch.head.name, component.get("sends_for", ()))
         self.share_sources({branch: component["arrays"] for branch, component in stored.items()})
-        missing = []
-        for branch in list(branches):
-            missing += self._restore_branch(branch, components, branches)
+        for branch, component in stored.items():
+            self._restore_branch(branch, component)
             report_progress()
-        return missing
+        return [branch.step.name for branch in branches if branch not in stored]
 
     def share_sources(self, states: Mapping[Branch, Arrays]) -> None:
         """Before branches get these states, let those with equal states of their `Step.source` use one object for it."""
@@ -91,46 +88,15 @@ class BranchCodec:
             else:
                 lenders[branch] = source_arrays
 
-    def _restore_branch(self, branch: Branch, components: Components, branches: list[Branch]) -> list[str]:
-        head = components.get(branch.head.name)
-        if head is None:
-            return [branch.head.name]
-        self._restore_operator(branch.head, head)
-        branch.next_offset = int(head["next_offset"])
-        branch.records = int(head["records"])
-        branch.dead_lettered = int(head["dead_lettered"])
-        branch.skipped = int(head["skipped"])
-        branch.moved = int(head.get("moved", 0))
-        missing = []
-        for follower in list(branch.followers):
-            stored = components.get(follower.name)
-            if stored is not None and int(stored["next_offset"]) == branch.next_offset:
-                self._restore_operator(follower, stored)
-            elif not follower.start_after(head["arrays"]) and branch.next_offset:
-                branch.followers.remove(follower)
-                repeating = branch.head.repeat(repetition_name(follower.name, branch.head.name))
-                first_offset = self._rebuilds.first_offset(repeating.name)
-                branches.append(Branch(branch.step, repeating, [follower], first_offset, repeats=branch))
-                missing += [follower.name] if self._restore_branch(branches[-1], components, branches) else []
-        return missing
-
-    def _restore_operator(self, operator: Operator, stored: Mapping[str, Any]) -> None:
+    def _restore_branch(self, branch: Branch, stored: Mapping[str, Any]) -> None:
+        operator = branch.head
         if not operator.fingerprint.matches(stored["fingerprint"]):
             operator.check_libraries(stored["fingerprint"])
             # Its rows would have other values, but the write timestamps of the existing ones.
-            kind, _, name = operator.name.rpartition(":")
-            subjects = {"alert": f"alert rule {name!r}", "rekey": f"what is copied to {name}", "table": f"table {name}"}
-            problem = f"{subjects.get(kind, name)} has changed since the last checkpoint of {self._place}"
-            raise CheckpointError(problem, hint=APPLY_HINT)
-        self.has_outdated_digests |= stored["fingerprint"] != operator.fingerprint.digest
+            subject = operator.name.removeprefix(FORMER_PREFIX).replace(TABLE_PREFIX, "table ")
+            raise CheckpointError(f"{subject} has changed since the last checkpoint of {self._place}", hint=APPLY_HINT)
         operator.restore(stored["arrays"])
-
-    def _refuse_moved_pipelines(self, components: Components) -> None:
-        """Refuse a pipeline that has changed between reading this topic and reading copies: its rows have other offsets."""
-        for step in self._plan.steps:
-            if any(name in components for name in step.exclusive_names):
-                raise CheckpointError(
-                    f"{step.owner} has changed since the last checkpoint of {self._place}: it is "
-                    f"{'no longer' if step.name == step.owner else 'now'} repartitioned, as `fluvial explain` shows",
-                    hint=APPLY_HINT,
-                )
+        branch.records = int(stored["records"])
+        branch.dead_lettered = int(stored["dead_lettered"])
+        branch.skipped = int(stored["skipped"])
+        branch.moved = int(stored.get("moved", 0))

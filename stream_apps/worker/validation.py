@@ -1,4 +1,4 @@
-"""Which records are valid for every reader of a topic (rules R1 to R3 and R20)."""
+"""Which records are valid for every reader of a topic."""
 
 from dataclasses import dataclass, replace
 from functools import partial
@@ -10,27 +10,20 @@ import numpy as np
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.columnar.records import EARLIEST_MS, I64, EventColumns, Longs, Mask, RecordColumns, RowError
 from fluvial.base.formats.packs import GUESSED_HEADER, TOO_LARGE, VALUE, open_packs
-from fluvial.base.formats.record_batches import TICK_HEADER, UPSTREAM_HEADER, header_values, null_value_longs
+from fluvial.base.formats.record_batches import TICK_HEADER, header_values, null_value_longs
 from fluvial.base.formats.versions import MARK, PACK
 from fluvial.base.transport.format_header import require_known_records
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.worker.operators.batch import (
-    EVENT,
-    KEYED_TICK,
-    PARTITION_TICK,
-    StageBatch,
-    Unpacked,
-    take_batch,
-)
+from fluvial.stream_apps.worker.operators.batch import EVENT, PARTITION_TICK, StageBatch, Unpacked, take_batch
 
 AHEAD_OF_TIME = "AheadOfTime"
 
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """Events that are invalid for a pipeline: their offsets, and why."""
+    """Events that are invalid for one table or view, the ``reader``: their offsets, and why."""
 
-    pipeline: str
+    reader: str
     offsets: I64
     error_type: str
     message: str
@@ -43,10 +36,10 @@ class EventDecoder(Protocol):
 
 
 def decode_and_validate(
-    records: RecordColumns, decoder: EventDecoder, plan: TopicPlan, *, max_ahead_ms: int, upstream_partitions: int
+    records: RecordColumns, decoder: EventDecoder, plan: TopicPlan, *, max_ahead_ms: int
 ) -> tuple[StageBatch, list[RowError]]:
     """Decode a batch, and return what `validate_records` does. For a task topic, the decoder is that of the table."""
-    validate = partial(validate_records, plan=plan, max_ahead_ms=max_ahead_ms, upstream_partitions=upstream_partitions)
+    validate = partial(validate_records, plan=plan, max_ahead_ms=max_ahead_ms)
     if not plan.is_routed:
         return validate(records, decoder.decode(records))
     require_known_records(records, PACK, records.value.length >= 0)
@@ -69,12 +62,11 @@ def decode_and_validate(
 
 
 def validate_records(
-    records: RecordColumns, events: EventColumns, plan: TopicPlan, *, max_ahead_ms: int, upstream_partitions: int
+    records: RecordColumns, events: EventColumns, plan: TopicPlan, *, max_ahead_ms: int
 ) -> tuple[StageBatch, list[RowError]]:
-    """Return the valid ticks and events, and one error per other record, ascending. No pipeline has a say in this.
+    """Return the valid marks and events, and one error per other record, ascending. No view has a say in this.
 
-    ``upstream_partitions`` > 0 means that the topic is rekeyed: its ticks name an upstream partition and have no key, and
-    its events are not compared with the broker's clock (that was done upstream).
+    A mark has no value, and the header of a tick. The ticks that earlier releases have written count as marks without effect.
 
     Raises:
         UnknownFormatError: a newer release has written a mark.
@@ -82,7 +74,6 @@ def validate_records(
     tick = null_value_longs(records, TICK_HEADER)
     if np.count_nonzero(tick.valid):
         require_known_records(records, MARK, tick.valid)
-    upstream = null_value_longs(records, UPSTREAM_HEADER)
     errors = list(events.errors)
     is_valid = events.ok | tick.valid
 
@@ -97,13 +88,7 @@ def validate_records(
     refuse(events.ok & ~time.valid, "MissingField", f"field {plan.event_time} is null")
     message = f"field {plan.event_time} is before the year 1: a clock that was never set"
     refuse(events.ok & (time.values < EARLIEST_MS), "BeforeYearOne", message)
-    if upstream_partitions:
-        # The partitions of the two sides of a join have the even and the odd numbers.
-        numbers = upstream_partitions * (2 if plan.is_joined else 1)
-        is_named = upstream.valid & (upstream.values >= 0) & (upstream.values < numbers)
-        message = f"a tick of a rekeyed topic has no key and names one of {upstream_partitions} upstream partitions"
-        refuse(tick.valid & (~is_named | (records.key.length >= 0)), "BadTick", message)
-    else:
+    if plan.upstream is None:  # shuffled changes follow from events that were checked already
         for row in np.flatnonzero(events.ok & (time.values > records.timestamp + max_ahead_ms)).tolist():
             ahead_ms = int(time.values[row] - records.timestamp[row])
             message = (
@@ -111,11 +96,8 @@ def validate_records(
             )
             errors.append(RowError(row, "validate", AHEAD_OF_TIME, message))
             is_valid[row] = False
-    kind = np.full(len(records), EVENT, np.uint8)
-    ticks = np.flatnonzero(tick.valid)
-    kind[ticks] = np.where(records.key.length[ticks] >= 0, KEYED_TICK, PARTITION_TICK)
-    upstream.values[~upstream.valid] = -1
-    batch = StageBatch(kind, records.offset, tick.values, records.key, upstream.values, events)
+    kind = np.where(tick.valid, np.uint8(PARTITION_TICK), np.uint8(EVENT))
+    batch = StageBatch(kind, records.offset, tick.values, records.key, tick.values, events)
     if errors:
         batch = take_batch(batch, np.flatnonzero(is_valid))
     first_errors = {error.row: error for error in reversed(errors)}

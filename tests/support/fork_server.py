@@ -29,13 +29,16 @@ PRELOADED_MODULES = (
 )
 # HTTP clients import them when the first is created.
 PRELOADED_PACKAGES = ("httpcore", "httpcore2")
-# What views and sinks need, besides the kernels of the shipped pipelines.
+# What views and sinks need, besides the kernels of fetches and of the partitioner.
 KERNEL_MODULES = (
+    "base.formats.avro.decode_kernel",
+    "base.formats.avro.encoder",
     "base.formats.columnar.arrow",
     "base.formats.columnar.hashing",
     "base.formats.columnar.ipc_kernels",
     "base.formats.columnar.keys",
     "base.formats.columnar.strings",
+    "base.formats.record_batches",
     "sinks.row_kernels",
     "stream_apps.views.storage.kernels",
 )
@@ -45,8 +48,6 @@ def preload() -> None:
     """Import the services, and load the machine code that most of them use."""
     from fluvial.cli import build_app
     from fluvial.services.warm_up import compile_declared
-    from fluvial.stream_apps.declare.declaration import Declaration
-    from fluvial.stream_apps.plan.engine import PlanFacet
     from fluvial.stream_apps.plan.graph import Catalog
 
     build_app()
@@ -55,7 +56,7 @@ def preload() -> None:
     for name in PRELOADED_PACKAGES:
         importlib.import_module(name)
     # No view is run: that would start threads, and create a folder that all forks would share.
-    compile_declared(Catalog([PlanFacet.load().find_shipped() or Declaration()]))
+    compile_declared(Catalog([]))
     for name in KERNEL_MODULES:
         load_cached_kernels(importlib.import_module(f"fluvial.{name}"))
     assert threading.active_count() == 1, f"a fork would lack these threads: {threading.enumerate()}"

@@ -1,44 +1,50 @@
-"""The oracle's records and results for a whole topic in Kafka, and the schemas to decode it."""
+"""Reads whole topics from Kafka with plain clients, without the product's decoder."""
 
 import json
 from base64 import b64encode
+from dataclasses import dataclass
 from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
+from typing import Any, Literal
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 from uuid import UUID
 
-from confluent_kafka import Consumer
+from confluent_kafka import Consumer, Message
 
-from fluvial.operations.audit.plain_reading import RegistryUnreachableError, Schema, SchemaById, parse, read_messages
-from fluvial.pipelines.oracle.from_kafka import decode_message
-from fluvial.pipelines.oracle.oracle import OracleResult, Record, run
-from fluvial.pipelines.plan.planned import PlannedPipeline
+from fluvial.operations.audit.plain_reading import (
+    RegistryUnreachableError,
+    Schema,
+    SchemaById,
+    parse,
+    read_messages,
+    unframed,
+)
 
 
-def run_oracle(
-    pipeline: PlannedPipeline,
-    brokers: str,
-    schemas: SchemaById,
-    *,
-    upstream_partitions: int = 0,
-    generation: int = 0,
-    exhausted: bool = False,
-    reader: Schema | None = None,
-) -> dict[int, OracleResult]:
-    """Return the oracle's result for every partition of the pipeline's source topic, as of now."""
-    return {
-        partition: run(
-            pipeline,
-            read_partition(brokers, schemas, pipeline.source, partition, reader=reader),
-            upstream_partitions=upstream_partitions,
-            generation=generation,
-            partition=partition,
-            exhausted=exhausted,
-        )
-        for partition in partitions_of(brokers, pipeline.source)
-    }
+@dataclass(frozen=True, slots=True)
+class Record:
+    """A decoded record. ``timestamp`` is the broker's, and the times of an ``event`` are epoch ms too. Marks are ticks."""
+
+    offset: int
+    timestamp: int
+    kind: Literal["event", "tick", "bad"]
+    key: bytes | None
+    event: dict[str, Any] | None = None
+
+
+def decode_message(message: Message, schemas: SchemaById, reader: Schema | None) -> Record:
+    """Decode a message of an event topic."""
+    offset, timestamp, headers = message.offset(), message.timestamp()[1], message.headers() or []
+    if message.value() is None:
+        return Record(offset, timestamp, "tick" if "fluvial-tick" in dict(headers) else "bad", message.key())
+    try:
+        return Record(offset, timestamp, "event", message.key(), unframed(message.value(), schemas, reader, headers))
+    except RegistryUnreachableError:
+        raise
+    except Exception:
+        return Record(offset, timestamp, "bad", message.key())
 
 
 def partitions_of(brokers: str, topic: str) -> list[int]:

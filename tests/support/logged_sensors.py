@@ -1,12 +1,11 @@
-"""Read the events of single sensors from Kafka with the oracle's reader."""
+"""Read the events of single sensors from Kafka with a plain reader."""
 
 from typing import Any
 
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.operations.audit.plain_reading import read_messages
-from fluvial.pipelines.oracle.from_kafka import decode_message
 from fluvial.settings import Settings
-from support.kafka_oracle import reader_schema, registry
+from support.kafka_oracle import decode_message, reader_schema, registry
 from support.transport import ends
 
 READINGS = "iot.readings"

@@ -1,30 +1,18 @@
-"""Read a whole result table, and compare it with the oracle's rows."""
+"""Reads a whole table of Cassandra with the plain driver."""
 
-from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from typing import Any
 
-from fluvial.pipelines.oracle.comparison import (
-    TIMEOUT_SECONDS,
-    WRITETIME,
-    FoundRow,
-    TableReader,
-    as_table,
-    bits,
-    identity,
-)
-from fluvial.pipelines.oracle.oracle import Row
-from fluvial.pipelines.oracle.recompute import Values
-from fluvial.pipelines.plan.planned import PlannedPipeline
+from cassandra import ConsistencyLevel
+from cassandra.cluster import Cluster
+from cassandra.query import SimpleStatement
+
+TIMEOUT_SECONDS = 60
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def read_table(contact_points: list[str], port: int, keyspace: str, table: str) -> list[Row]:
-    """Return every row of a table as a dict, times as epoch ms, with the write timestamp of `final` as ``writetime``.
-
-    Raises:
-        ValueError: two cells of one row were written at different timestamps.
-    """
-    from cassandra import ConsistencyLevel
-    from cassandra.cluster import Cluster
-
+def read_table(contact_points: list[str], port: int, keyspace: str, table: str) -> list[dict[str, Any]]:
+    """Return every row of a table as a dict, times as epoch ms, with the write timestamp of its cells as ``writetime``."""
     cluster = Cluster(
         contact_points,
         port=port,
@@ -37,39 +25,29 @@ def read_table(contact_points: list[str], port: int, keyspace: str, table: str) 
         session = cluster.connect()
         cluster.refresh_keyspace_metadata(keyspace, max_schema_agreement_wait=0)
         cluster.refresh_table_metadata(keyspace, table, max_schema_agreement_wait=0)
+        described = cluster.metadata.keyspaces[keyspace].tables[table]
+        names = list(described.columns)
+        regular_names = set(names) - {column.name for column in described.primary_key}
+        selectors = [*(f'"{name}"' for name in names), *(f'writetime("{name}")' for name in regular_names)]
         # The driver's default is one replica, which may have missed an acknowledged write.
-        reader = TableReader(session, keyspace, table, consistency=ConsistencyLevel.LOCAL_QUORUM)
-        return [_stamped(found) for found in reader.rows()]
+        statement = SimpleStatement(
+            f'SELECT {", ".join(selectors)} FROM "{keyspace}"."{table}"',
+            consistency_level=ConsistencyLevel.LOCAL_QUORUM,
+        )
+        return [_stamped(names, tuple(row)) for row in session.execute(statement, timeout=TIMEOUT_SECONDS)]
     finally:
         cluster.shutdown()
 
 
-def compare(pipeline: PlannedPipeline, oracle_rows: Iterable[Row], table_rows: Iterable[Row]) -> list[str]:
-    """Return a line for every row that only one side has, and for every cell that differs in any bit.
-
-    The oracle's rows are merged like in Cassandra: the greatest write timestamp wins.
-    """
-    wanted = as_table(pipeline, oracle_rows)
-    found = {identity(pipeline, row): row for row in table_rows}
-    lines = [f"missing: {_name(pipeline, i)}" for i in wanted if i not in found]
-    lines += [f"not expected: {_name(pipeline, i)}" for i in found if i not in wanted]
-    for i, row in wanted.items():
-        other = found.get(i, row)
-        for name, value in row.items():
-            if name not in other:
-                lines.append(f"{_name(pipeline, i)}: no column {name}")
-            elif bits(value) != bits(other[name]):
-                lines.append(f"{_name(pipeline, i)}: {name} is {other[name]!r}, should be {value!r}")
-    return lines
+def plain(cell: Any) -> Any:
+    """Return a timestamp as epoch ms, and other cells as they are."""
+    if isinstance(cell, datetime):
+        return (cell.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
+    return cell
 
 
-def _stamped(found: FoundRow) -> Row:
-    times = set(found.written.values()) - {None}
-    if len(times) != 1:
-        raise ValueError(f"cells of one row with write timestamps {sorted(map(str, times))}: {found.columns}")
-    return {**found.columns, WRITETIME: times.pop()}
-
-
-def _name(pipeline: PlannedPipeline, found: Values) -> str:
-    names = (*pipeline.table.partition_key, *pipeline.table.clustering_columns())
-    return " ".join(f"{name}={value!r}" for name, value in zip(names, found, strict=True))
+def _stamped(names: list[str], cells: tuple[Any, ...]) -> dict[str, Any]:
+    row = dict(zip(names, map(plain, cells), strict=False))
+    times = set(cells[len(names) :]) - {None}
+    assert len(times) == 1, f"cells of one row with write timestamps {sorted(times)}: {row}"
+    return row | {"writetime": times.pop()}

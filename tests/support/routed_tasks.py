@@ -7,7 +7,6 @@ from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.formats.division import Division
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.messages import PlainRecord, columns_of
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
@@ -26,8 +25,7 @@ CREATE MATERIALIZED VIEW v AS SELECT k, count(*) AS events FROM t GROUP BY k;
 
 @cache
 def declare(sql: str, tasks: int) -> Catalog:
-    declarations = [DECLARATION] if "iot_" in sql else []
-    return Catalog([*declarations, Declaration.from_sql(sql)]).with_division(Division(1, tasks))
+    return Catalog([Declaration.from_sql(sql)]).with_division(Division(1, tasks))
 
 
 class Tasks:

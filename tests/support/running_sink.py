@@ -1,33 +1,44 @@
-"""Run a sink on real servers, with its own keyspace of the shipped tables, and publish rows in Avro to it."""
+"""Run a sink on real servers, with its own keyspace for a view `sensor_minute`, and publish that view's rows to it."""
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
+import numpy as np
+import pyarrow as pa
 from confluent_kafka import Producer
 
 from fluvial.base.cassandra import connect, connected
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import StaticSchemas
-from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.base.formats.columnar.records import Column, RecordColumns, RowError
+from fluvial.base.results.rows import compute_cells
 from fluvial.base.transport.connection import librdkafka_config
+from fluvial.base.transport.deletions import DELETED_HEADER
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.publisher import ProducerRecord
-from fluvial.deployment.provision.tables import migrations_in, statements
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.shipped import DECLARATION, SENSOR_MINUTE
+from fluvial.deployment.provision.tables import apply_migrations, create_statement, list_migrations
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
-from fluvial.sinks.tables import TableTarget
+from fluvial.sinks.tables import TableTarget, declared_target
+from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.worker.encoding import encode_deletions
+from fluvial.stream_apps.views.messages.result_records import cells_to_records
 from support.servers import unique_keyspace
 from support.transport import committed, ends, eventually, group_id, running
 
-CATALOG = Catalog((DECLARATION,))
 DOUBLES = ("sum", "mean", "min", "max", "first", "last", "stddev", "p50", "p95", "p99")
+SQL = f"""
+CREATE TABLE minutes (
+    sensor_id VARCHAR NOT NULL, metric VARCHAR NOT NULL, window_start TIMESTAMPTZ NOT NULL, window_end TIMESTAMPTZ, count BIGINT,
+    {", ".join(f'"{name}" DOUBLE' for name in DOUBLES)}, final BOOLEAN
+) WITH (key = 'sensor_id', time = 'window_start');
+CREATE MATERIALIZED VIEW sensor_minute WITH (key = 'sensor_id, metric', time = 'window_start', bucket = 'day') AS FROM minutes;
+"""
+CATALOG = Catalog([Declaration.from_sql(SQL)])
+SENSOR_MINUTE = CATALOG.results["sensor_minute"]
+MINUTE_TARGET = declared_target(SENSOR_MINUTE)
 MINUTE_MS = 60_000
 SCHEMA_ID = 1
 
@@ -37,7 +48,7 @@ Row = tuple[str, int, float, int, int]
 
 @contextmanager
 def shipped_tables(cassandra: CassandraSettings, replicas: int = 1) -> Iterator[CassandraSettings]:
-    """Create a keyspace with the shipped tables, yield its settings, and drop it afterwards."""
+    """Create a keyspace with the shipped tables and `SENSOR_MINUTE`, yield its settings, and drop it afterwards."""
     keyspace = unique_keyspace("sink")
     with connected(cassandra, "write") as session:
         session.execute(
@@ -46,9 +57,8 @@ def shipped_tables(cassandra: CassandraSettings, replicas: int = 1) -> Iterator[
             timeout=60,
         )
         session.set_keyspace(keyspace)
-        for migration in migrations_in(DECLARATION.schema_dir, "tests"):
-            for statement in statements(migration.text):
-                session.execute(statement, timeout=60)
+        apply_migrations(session, keyspace, list_migrations())
+        session.execute(create_statement(SENSOR_MINUTE.spec), timeout=60)
         try:
             yield cassandra.model_copy(update={"keyspace": keyspace})
         finally:
@@ -56,22 +66,21 @@ def shipped_tables(cassandra: CassandraSettings, replicas: int = 1) -> Iterator[
 
 
 def minute_columns(rows: Sequence[Row]) -> dict[str, Column]:
-    """Return sensor_minute rows as columns. All columns of doubles contain the mean."""
+    """Return sensor_minute rows as the fields of its result topic. All columns of doubles contain the mean."""
     sensor, start, mean, generation, offset = zip(*rows, strict=True)
-    n = len(rows)
-    return {
-        "sensor_id": spans_from_strings(list(sensor)),
-        "metric": repeat_text("temperature", n),
-        "window_start": longs(list(start)),
-        "window_end": longs([t + MINUTE_MS for t in start]),
-        "count": longs([o + 1 for o in offset]),
-        **{name: doubles(list(mean)) for name in DOUBLES},
-        "duplicates": longs([0] * n),
-        "final": longs([o % 2 for o in offset]),
-        "generation": longs(list(generation)),
-        "source_partition": longs([0] * n),
-        "source_offset": longs(list(offset)),
+    time_type = pa.timestamp("us", "UTC")
+    values = {
+        "sensor_id": sensor,
+        "metric": ["temperature"] * len(rows),
+        "window_start": pa.array([1000 * t for t in start], time_type),
+        "window_end": pa.array([1000 * (t + MINUTE_MS) for t in start], time_type),
+        "count": [o + 1 for o in offset],
+        **dict.fromkeys(DOUBLES, pa.array(mean, pa.float64())),
+        "final": [bool(o % 2) for o in offset],
     }
+    [view] = CATALOG.views
+    cells = compute_cells(view.layout, pa.table(values), np.zeros(len(rows), np.int64), 0)
+    return dict(cells_to_records(view, cells, np.array(generation), np.array(offset)).columns)
 
 
 def encoded(topic: str, columns: Mapping[str, Column]) -> list[bytes]:
@@ -80,17 +89,14 @@ def encoded(topic: str, columns: Mapping[str, Column]) -> list[bytes]:
     return [value for i in range(len(values)) if (value := values.bytes_at(i)) is not None]
 
 
-def deletions(pipeline: Pipeline, columns: Mapping[str, Column]) -> list[ProducerRecord]:
-    """Return the records that delete rows of a shipped pipeline."""
-    return encode_deletions(pipeline, Encoder(CATALOG.schema_of(pipeline.result_topic), SCHEMA_ID), columns).records
-
-
 def minute_changes(changes: Sequence[tuple[Row, bool]]) -> list[ProducerRecord]:
     """Return the records of sensor_minute for pairs of a row and whether it is deleted."""
     columns = minute_columns([row for row, _ in changes])
-    writes = [ProducerRecord(b"key", value) for value in encoded(SENSOR_MINUTE.result_topic, columns)]
-    deletes = deletions(SENSOR_MINUTE, columns)
-    return [deletes[i] if is_deleted else writes[i] for i, (_, is_deleted) in enumerate(changes)]
+    values = encoded(SENSOR_MINUTE.result_topic, columns)
+    return [
+        ProducerRecord(b"key", value, ((DELETED_HEADER, b"true"),) if is_deleted else ())
+        for value, (_, is_deleted) in zip(values, changes, strict=True)
+    ]
 
 
 def fetched(topic: str, records: Sequence[ProducerRecord]) -> RecordColumns:

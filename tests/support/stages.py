@@ -1,4 +1,4 @@
-"""Stages of one partition with their log, for tests of restarts and of pipelines that are added later.
+"""Stages of one partition with their log, for tests of restarts and of views that are added later.
 
 This processes three events, and the others after a restart from the checkpoint::
 
@@ -17,8 +17,6 @@ from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.worker.encoding import encode_output
-from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, StageOutput
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.testing.memory import ANY_TIME_MS, Deployment, encoded
 
@@ -39,7 +37,6 @@ class Stages:
             limit=limit,
             max_ahead_ms=300_000,
             generation=generation,
-            upstream_partitions=1 if plan.upstream else 0,
             partitions=dict.fromkeys(self.deployment.plans, 1),
         )
 
@@ -59,21 +56,9 @@ class Stages:
             PlainRecord(0, timestamp, e[key].encode(), value) for e, value in encoded(self.deployment, topic, events)
         ]
 
-    def copies_in(self, stage: PartitionStage, output: StageOutput) -> list[PlainRecord]:
-        """Return the records that an output publishes to rekeyed topics."""
-        counts, copies = dict.fromkeys(self.deployment.plans, 1), []
-        for part in encode_output(StageOutput(rekeyed=output.rekeyed), stage.plan, self.deployment.writers, counts):
-            if isinstance(part, EncodedColumns):
-                copies += [
-                    PlainRecord(0, 0, *pair) for pair in zip(part.keys.tolist(), part.values.tolist(), strict=True)
-                ]
-            else:
-                copies += [PlainRecord(0, 0, None, None, tick.headers) for tick in part.records]
-        return copies
-
 
 def tick(instant: int, key: bytes | None = None) -> PlainRecord:
-    """Return a tick of the partition, or of a record key."""
+    """Return a tick as earlier releases have written it, for the partition or for a record key."""
     return PlainRecord(0, ANY_TIME_MS, key, None, ((TICK_HEADER, b"%d" % instant),))
 
 

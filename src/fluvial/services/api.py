@@ -28,7 +28,7 @@ from fluvial.base.web.http_server import HttpServer
 from fluvial.base.web.keys import ANONYMOUS_READER, KeyFile
 from fluvial.base.web.loopback import is_loopback, loopback_only
 from fluvial.deployment.monitoring.health import Heartbeat
-from fluvial.deployment.monitoring.pipeline import PipelineObserver, pipeline_metrics
+from fluvial.deployment.monitoring.observer import DeploymentObserver, status_metrics
 from fluvial.deployment.monitoring.problems import hide_record_errors
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.services.following import following_declarations
@@ -79,7 +79,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
     raise_open_file_limit(api_settings.max_connections + SPARE_FILES)
     settings = settings.model_copy(update={"cassandra": reading_settings(settings.cassandra, api_settings)})
     session = await asyncio.to_thread(connect, settings.cassandra, "read")
-    pipeline_view = CachedPipelineView(PipelineObserver(settings, catalog))
+    pipeline_view = CachedDeploymentStatus(DeploymentObserver(settings, catalog))
     pool = ThreadPoolExecutor(api_settings.threads + count_scan_threads(api_settings.threads), "api")
     database = Database(session, settings, catalog)
     statements = StatementRunner(database)
@@ -103,11 +103,11 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
                 edited_database = Database(session, settings, edited)
                 statements.replace_database(edited_database)
                 reader.view_readers = edited_database.view_readers
-                await asyncio.to_thread(pipeline_view.replace_observer, PipelineObserver(settings, edited))
+                await asyncio.to_thread(pipeline_view.replace_observer, DeploymentObserver(settings, edited))
 
             heartbeat = Heartbeat()
             api.counts.registry.register(
-                ServiceCollector(lambda: _process_metrics(heartbeat), lambda: _pipeline_metrics(pipeline_view))
+                ServiceCollector(lambda: _process_metrics(heartbeat), lambda: _status_metrics(pipeline_view))
             )
             beating = asyncio.create_task(heartbeat.beat())
             app = loopback_only(api_app(api)) if api_settings.auth == "none" else api_app(api)
@@ -151,7 +151,6 @@ def _declare(api: Api, reader: CassandraReader, session: Any, settings: Settings
     """Set what the next requests know of the declarations."""
     api.access_control.by_id = series_by_id(catalog, settings.gateway.pseudonyms)
     api.rules = partial(reader.alert_rules, catalog)
-    api.windows = {pipeline.table.name: pipeline.window for pipeline in catalog.engine.pipelines}
     api.declaration = describe_declaration(settings, catalog)
     observer = FreshnessObserver(settings, catalog, catalog.views, copies=list_copies(catalog))
     api.freshness = FreshnessService(observer, catalog)
@@ -230,13 +229,13 @@ def build_api(
     )
 
 
-class CachedPipelineView:
+class CachedDeploymentStatus:
     """Observes the pipeline on request, at most every two seconds.
 
     An observation takes seconds if a server does not answer. Other callers then get the previous one without waiting.
     """
 
-    def __init__(self, look: PipelineObserver) -> None:
+    def __init__(self, look: DeploymentObserver) -> None:
         self._look = look
         self._lock = threading.Lock()
         self._found: Any = None
@@ -254,7 +253,7 @@ class CachedPipelineView:
         finally:
             self._lock.release()
 
-    def replace_observer(self, observer: PipelineObserver) -> None:
+    def replace_observer(self, observer: DeploymentObserver) -> None:
         """Continue with other declarations. Blocking."""
         with self._lock:
             self._look.close()
@@ -269,14 +268,14 @@ def _process_metrics(heartbeat: Heartbeat) -> Iterator[MetricFamily]:
     yield MetricFamily(metrics.LOOP_DELAY, {("api",): max(heartbeat.delay_seconds, heartbeat.silent_seconds)})
 
 
-def _pipeline_metrics(pipeline_view: CachedPipelineView) -> Iterator[MetricFamily]:
+def _status_metrics(pipeline_view: CachedDeploymentStatus) -> Iterator[MetricFamily]:
     """Yield metrics of the whole pipeline; none if it cannot be observed."""
     try:
         view = pipeline_view()
     except FluvialError as e:
         log.warning("api: cannot observe the deployment: %s", e)
         return
-    yield from pipeline_metrics(view)
+    yield from status_metrics(view)
 
 
 def not_ready_reason(reader: CassandraReader, live: LiveHub | None) -> str | None:

@@ -20,14 +20,12 @@ def run_deployed(settings: Settings, catalog: Catalog, name: str, service: Servi
     """Run a service until it ends. See `Reloader` and `run_service`.
 
     Raises:
-        ChangeError: a pipeline has changed without `fluvial apply`.
+        ChangeError: a view has changed without `fluvial apply`.
     """
     reloader = Reloader(settings, catalog, left_out if name == "sink" else left_out_by_workers)
     if reloader.is_idle:
-        log.warning("all tables, views and pipelines are left out: waiting until the deployment changes")
-        run_service(
-            settings, _idle(settings, name, "all tables, views and pipelines are left out"), reloader.wait_for_restart
-        )
+        log.warning("all tables and views are left out: waiting until the deployment changes")
+        run_service(settings, _idle(settings, name, "all tables and views are left out"), reloader.wait_for_restart)
         return
     partitions = PartitionWatch(reloader.revision)
 

@@ -9,22 +9,16 @@ from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.encoding import TopicEncoders
 
 
-def topic_encoders(
-    plans: dict[str, TopicPlan], rekeyed: set[str], catalog: Catalog, registry: Registry
-) -> TopicEncoders:
+def topic_encoders(plans: dict[str, TopicPlan], catalog: Catalog, registry: Registry) -> TopicEncoders:
     """Return the encoders of all that these plans publish.
 
     Raises:
         SchemaError: a schema is not registered.
     """
-    schemas = {t: catalog.schema_of(t) for t in rekeyed.union(*(plan.output_topics for plan in plans.values()))}
+    schemas = {topic: catalog.schema_of(topic) for plan in plans.values() for topic in plan.output_topics}
     alerts = catalog.kafka.topic(ALERTS_TOPIC)
-    late = load_schema("fluvial.LateEvent")
-    if any(step.owner in catalog.alert_sources.values() for plan in plans.values() for step in plan.steps):
+    if any(view.declared.alert for plan in plans.values() for view in plan.views):
         schemas[alerts] = load_schema(ALERT)
-    for plan in plans.values():
-        if plan.is_joined or plan.pipelines:
-            schemas[plan.late_topic] = late
     encoders = {topic: Encoder(s, registry.schema_id(f"{topic}-value", s)) for topic, s in schemas.items()}
     dead = load_schema("fluvial.DeadLetter")
     any_topic = next(iter(plans.values())).dead_letter_topic

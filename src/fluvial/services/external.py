@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Copiers:
-    """A copier for each external topic of the configured pipelines; there may be none."""
+    """A copier for each external topic of the configured tables; there may be none."""
 
     def __init__(self, copiers: Sequence["Copier"]) -> None:
         self._copiers = copiers
@@ -49,7 +49,7 @@ class Copiers:
             yield from (copier.limit.describe_pause() for copier in self._copiers)
 
     async def run(self) -> None:
-        """Copy and write ticks until cancelled.
+        """Copy until cancelled.
 
         Raises:
             FluvialError: a copier cannot continue.
@@ -155,7 +155,7 @@ async def run_copier(settings: Settings, catalog: Catalog, from_available: Accep
     """
     if not catalog.external_topics(settings.worker.pipelines):
         raise PipelineError(
-            "no table or pipeline reads an external topic",
+            "no table reads an external topic",
             hint="no copier is needed; to declare one, see docs/ingest.md#read-an-existing-kafka-topic",
         )
     reuse_batch_memory()

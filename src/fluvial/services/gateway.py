@@ -33,8 +33,7 @@ from fluvial.producers.gateway.mqtt_dead_letters import KeepRejected, MqttDeadLe
 from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_routes
 from fluvial.producers.gateway.sparkplug import BirthFile
 from fluvial.producers.gateway.validation import EventValidator, event_validators
-from fluvial.producers.ticks import event_clock
-from fluvial.services.engine import ServicesFacet
+from fluvial.producers.kafka_clock import event_clock
 from fluvial.services.following import following_declarations
 from fluvial.services.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.services.table_watch import TableWatch, list_removed_topics
@@ -79,9 +78,6 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
     catalog = await asyncio.to_thread(adopt_applied, settings, catalog, applied and applied.followed)
     with open_registry(settings.registry) as registry:
         topics = await asyncio.to_thread(_build_validators, settings, catalog, registry)
-        lookups = await asyncio.to_thread(
-            catalog.load_facet(ServicesFacet).list_version_validators, settings, catalog, registry
-        )
         # An unfinished `fluvial apply` may have deleted the topics of the tables that it removes.
         full_names = {validator.topic for validator in topics.values()} - list_removed_topics(catalog, deployment)
         counted = await asyncio.to_thread(partition_counts, settings.kafka, full_names)
@@ -92,7 +88,7 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
         ):
             ingest = IngestService(
                 publisher,
-                topics | lookups,
+                topics,
                 max_in_flight=gateway.max_in_flight,
                 max_in_flight_bytes=gateway.max_in_flight_bytes,
                 ack_timeout_seconds=gateway.ack_timeout_seconds,

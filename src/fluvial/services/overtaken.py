@@ -1,4 +1,4 @@
-"""Go on without the tables, views and pipelines that cannot continue, as when retention has overtaken them.
+"""Go on without the tables and views that cannot continue, as when retention has overtaken them.
 
 A live worker pauses and retries a failing view, or a topic with a bad range. A bounded run must end, so it finishes the
 others, and reports the error.
@@ -15,7 +15,6 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.readers import list_readers
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
-from fluvial.stream_apps.worker.operators.errors import FunctionError
 
 log = logging.getLogger(__name__)
 
@@ -23,12 +22,12 @@ log = logging.getLogger(__name__)
 async def run_without_overtaken[T](
     settings: Settings, catalog: Catalog, service: Callable[[Settings], Awaitable[T]]
 ) -> tuple[T, FluvialError | None]:
-    """Run a service with a worker. Whenever that fails for some views or pipelines only, run it again without these.
+    """Run a service with a worker. Whenever that fails for some tables or views only, run it again without these.
 
     Return its result, and the first such error.
 
     Raises:
-        MissingOffsetsError, LostStateError, ViewMemoryError, FunctionError, BadRangeError: nothing can go on.
+        MissingOffsetsError, LostStateError, ViewMemoryError, BadRangeError: nothing can go on.
     """
     retried_tables: set[str] = set()
     first_error: FluvialError | None = None
@@ -47,9 +46,6 @@ async def run_without_overtaken[T](
         except ViewMemoryError as error:
             settings = _leave_out(settings, catalog, [error.view] if error.view else [], error)
             first_error = first_error or ViewMemoryError(error.message, hint=error.hint, view=error.view)
-        except FunctionError as error:
-            settings = _leave_out(settings, catalog, [error.pipeline], error)
-            first_error = first_error or FunctionError(error.message, hint=error.hint, pipeline=error.pipeline)
         except BadRangeError as error:
             settings = _leave_out(settings, catalog, list_readers(catalog, error.bad_range.topic), error)
             first_error = first_error or BadRangeError(error.bad_range)

@@ -1,7 +1,6 @@
 """Fill the cache with the kernels that any deployment may need, by running the services' code on sample data.
 
-Kernels do not depend on the names of fields or on sizes of windows, so one sample of each kind is enough. Only the aggregate
-classes of users remain to be compiled.
+Kernels do not depend on the names of fields, so one sample of each kind is enough.
 """
 
 import json
@@ -15,7 +14,7 @@ from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.formats.avro.sql_types import parse_sql_type
 from fluvial.base.formats.columnar.columns import repeat_text
 from fluvial.base.formats.columnar.records import RecordColumns, Spans, StringLists
-from fluvial.base.formats.record_batches import null_value_longs
+from fluvial.base.formats.record_batches import TICK_HEADER, null_value_longs
 from fluvial.base.query.cells import load
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.producers.convert.usual_values import warm_up_usual_values
@@ -23,7 +22,6 @@ from fluvial.producers.event_topics import sql_field
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.services.engine import ServicesFacet
 from fluvial.services.warm_up import compile_all
 from fluvial.sinks.bulk.row_format import TimeBase, convert_rows
 from fluvial.sinks.bulk.schema import TableSchema
@@ -59,20 +57,19 @@ TOPIC = Topic("samples", event="Sample", key="id", identity=("number",), source=
 
 def compile_services() -> None:
     """Compile for worker, sink, gateway, copier and API. No server is contacted. Blocking."""
-    ServicesFacet.load().compile_samples(TOPIC, SCHEMA)
     compile_all(Catalog([]))
-    _read_ticks()
+    _read_marks()
     _run_gateway()
     _run_copier()
     _run_sink()
     load()
 
 
-def _read_ticks() -> None:
+def _read_marks() -> None:
     """Read from a writable buffer, as after a fetch. numba compiles separately for the read-only ones of the other samples."""
     none = np.zeros(0, np.int64)
     empty = Spans(np.zeros(0, np.uint8), none, none)
-    null_value_longs(RecordColumns(TOPIC.name, 0, none, none, empty, empty, none, 0), "tick")
+    null_value_longs(RecordColumns(TOPIC.name, 0, none, none, empty, empty, none, 0), TICK_HEADER)
 
 
 def _run_gateway() -> None:

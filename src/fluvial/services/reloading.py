@@ -125,10 +125,6 @@ class Reloader:
         # Only a new process sees the present Python files, and the modules that they import.
         if catalog.unavailable.keys() & self._find_left_out(self._settings, catalog, deployment).keys():
             return None
-        if catalog.table_digests.keys() - catalog.tables.keys() or any(
-            one.views and not one.sql for one in catalog.declarations
-        ):
-            return None
         narrowed = self._narrow(catalog, deployment)
         return None if narrowed is None else Revision(narrowed, catalog, deployment)
 
@@ -158,15 +154,8 @@ def _list_steps(revision: Revision) -> set[str]:
 
 
 def _describe_fixed_parts(revision: Revision) -> tuple[object, ...]:
-    """Return what a service sets up only at its start: pipelines, copiers, their schemas, and the tasks of tables."""
+    """Return what a service sets up only at its start: the copiers, and their schemas."""
     catalog = revision.catalog
-    names = revision.settings.worker.pipelines
-    external_topics = catalog.external_topics(names)
-    topics = {topic for topic, plan in catalog.plans(names).items() if len(plan.steps) > len(plan.erasing_steps)}
-    topics.update(topic.name for topic in external_topics)
-    return (
-        {pipeline.name for pipeline in catalog.select(names)},
-        external_topics,
-        {topic: catalog.schema_of(topic) for topic in topics},
-        bool(catalog.select_tables(names)),
+    return tuple(
+        (one, catalog.schema_of(one.name)) for one in catalog.external_topics(revision.settings.worker.pipelines)
     )

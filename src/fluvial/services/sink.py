@@ -14,11 +14,11 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.formats.columnar.records import RecordColumns, RowError
 from fluvial.base.formats.row_versions import last_version, version_of
-from fluvial.base.transport.app import VIEW_COMMIT_BURST, BatchApp, FetchOptions
+from fluvial.base.transport.app import VIEW_COMMIT_BURST, FetchOptions
 from fluvial.base.transport.dead_letter_limit import CheckedRecords, DeadLetterLimits
 from fluvial.base.transport.dead_letters import dead_letters
 from fluvial.base.transport.deployment import DeploymentRecord, ViewRebuild, deployment_topic, read_deployment
-from fluvial.base.transport.erased import read_erased_rows, read_outdated
+from fluvial.base.transport.erased import read_erased, read_outdated
 from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.base.transport.passed_ranges import PassedRanges
 from fluvial.base.transport.publisher import ProducerRecord
@@ -34,7 +34,7 @@ from fluvial.services.lifecycle import run_apps, service_metrics
 from fluvial.services.reloading import FollowRevisions, Revision, ignore_revisions
 from fluvial.settings import Settings
 from fluvial.sinks.app import FETCH_BYTES, MakeDeadLetters, Sink, SinkTopic
-from fluvial.sinks.tables import READINGS_TOPIC, declared_target, readings_target, result_target
+from fluvial.sinks.tables import declared_target, result_target
 from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
@@ -44,9 +44,6 @@ log = logging.getLogger(__name__)
 
 ALERTS_TABLE = Table("alerts", ("rule",), bucket="day", clustering=("key",))
 
-# The worker writes dead letters for unreadable records of event topics. The sink adds only those that cannot be
-# written.
-READ_STAGES = frozenset({"decode", "validate"})
 # The wait of a fetch. Epochs have already collected the rows of views, so a longer one would mostly delay them.
 VIEW_WAIT_MS = 80
 
@@ -68,7 +65,7 @@ async def run_sink(
                     monitored(settings.watch, "sink", sink.not_ready_reason, *collectors),
                     follow(settings, [partial(sink.follow, registry)]),
                 ):
-                    await run_apps(sink.apps)
+                    await run_apps([sink.app])
             finally:
                 sink.close()
 
@@ -80,11 +77,6 @@ class WatchedSink(Sink):
     deployment: DeploymentRecord
     #: By result topic.
     view_generations: dict[str, int]
-
-    @property
-    def apps(self) -> list[BatchApp]:
-        """What there is to run: nothing while rebuilds of pipelines hold all rows back. An app needs a topic."""
-        return [self.app] if self.app.batch_topics else []
 
     def not_ready_reason(self) -> str | None:
         return super().not_ready_reason() if self.topics else None
@@ -133,14 +125,10 @@ class WatchedSink(Sink):
 
 
 class DeadLetterWriter:
-    """Creates dead letters for bad records of a topic, unless most records are bad. One thread at a time may call it.
+    """Creates dead letters for bad records of a topic, unless most records are bad. One thread at a time may call it."""
 
-    Errors of the stages in ``elsewhere`` are ignored, because another service handles and counts them.
-    """
-
-    def __init__(self, writer: DatumWriter, limits: DeadLetterLimits, elsewhere: frozenset[str] = frozenset()) -> None:
+    def __init__(self, writer: DatumWriter, limits: DeadLetterLimits) -> None:
         self._writer = writer
-        self._elsewhere = elsewhere
         self._limits = limits
 
     def __call__(self, records: RecordColumns, errors: Sequence[RowError]) -> Sequence[ProducerRecord]:
@@ -149,9 +137,8 @@ class DeadLetterWriter:
         Raises:
             BadRangeError: too many records of the partition are bad.
         """
-        errors = [e for e in errors if e.stage not in self._elsewhere]
         self._limits.open(records.topic, records.partition).note(CheckedRecords(records, errors))
-        return [ProducerRecord(d.key, self._writer.write(d.fields)) for d in dead_letters(records, errors)]
+        return [ProducerRecord(d.key, self._writer.write(d.fields)) for d in dead_letters(records, list(errors))]
 
 
 def build_sink(
@@ -163,7 +150,7 @@ def build_sink(
     traces: Tracer = NO_TRACING,
     deployment: DeploymentRecord | None = None,
 ) -> WatchedSink:
-    """Return a sink for the configured pipelines and views. Contacts the registry and Kafka, and connects to Cassandra.
+    """Return a sink for the configured views. Contacts the registry and Kafka, and connects to Cassandra.
 
     ``from_available`` are the gaps in the log that may be skipped. ``deployment`` is used instead of the recorded one.
 
@@ -172,7 +159,7 @@ def build_sink(
         TransportError: Kafka does not answer.
         SinkError: a table is missing, or differs from its declaration.
         SchemaError: a schema is not registered.
-        PipelineError: the settings name an unknown pipeline.
+        PipelineError: the settings name an unknown table or view.
         StoreLostError: the tables have rows of another log.
     """
     deployment = deployment or read_deployment(settings)
@@ -194,18 +181,15 @@ def build_sink(
             from_available=from_available,
             on_skipped=lambda gap: record_sink_gap(settings, sink.view_generations, gap.topic),
             is_settled=lambda gap: sink.deployment.can_skip_to(gap.topic, gap.partition, gap.first),
-            idle_topic=settings.kafka.topic(deployment_topic(settings.worker.group)) if catalog.tables else None,
+            idle_topic=settings.kafka.topic(deployment_topic(settings.worker.group)),
             limits=limits,
             traces=traces,
         )
         sink.deployment = deployment
         sink.view_generations = _list_view_generations(catalog, deployment)
-        if catalog.tables:
-            sink.app.early_commit.burst = VIEW_COMMIT_BURST
-            sink.app.fetch_options = FetchOptions.for_bursts(FETCH_BYTES, VIEW_WAIT_MS)
-            sink.app.standby_hint = (
-                "add partitions to the result topics of views (docs/deployment.md#use-several-cores)"
-            )
+        sink.app.early_commit.burst = VIEW_COMMIT_BURST
+        sink.app.fetch_options = FetchOptions.for_bursts(FETCH_BYTES, VIEW_WAIT_MS)
+        sink.app.standby_hint = "add partitions to the result topics of views (docs/deployment.md#use-several-cores)"
         sink.app.revision = deployment.revision
         sink.watch(StoreWatch(StoreCheck(settings, catalog, deployment, session, registry)))
     except FluvialError:
@@ -227,16 +211,16 @@ def _list_view_generations(catalog: Catalog, deployment: DeploymentRecord) -> di
 def _list_topics(revision: Revision, registry: Registry, limits: DeadLetterLimits) -> list[SinkTopic]:
     """Return all but the held topics. Blocking."""
     settings, catalog, deployment = revision
-    pipelines = catalog.select_results(settings.worker.pipelines)
-    any_topic = pipelines[0].result_topic if pipelines else catalog.topics[0].name
+    results = catalog.select_results(settings.worker.pipelines)
+    any_topic = results[0].result_topic if results else catalog.topics[0].name
     writer = _dead_letter_writer(registry, any_topic)
     write_dead_letters = DeadLetterWriter(writer, limits)
     topics = [
         _describe_result_topic(result, revision, registry, write_dead_letters)
-        for result in pipelines
+        for result in results
         if not deployment.awaits_new_generation(result.name)
     ]
-    if any(pipeline.name in catalog.alert_sources.values() for pipeline in pipelines):
+    if any(result.name in catalog.alert_sources.values() for result in results):
         topics.append(
             SinkTopic(
                 settings.kafka.topic(ALERTS_TOPIC),
@@ -245,16 +229,10 @@ def _list_topics(revision: Revision, registry: Registry, limits: DeadLetterLimit
                 write_dead_letters,
             )
         )
-    if settings.sink.raw_readings:
-        unwritten = DeadLetterWriter(writer, limits, elsewhere=READ_STAGES)
-        decoder, readings = Decoder(catalog.schema_of(READINGS_TOPIC), registry), settings.kafka.topic(READINGS_TOPIC)
-        # The setting can be switched on at any time, and then applies to the readings that Kafka still has.
-        target = readings_target(settings.sink.raw_retention_days)
-        topics.append(SinkTopic(readings, target, decoder, unwritten, needs_whole_log=False))
-    erased_offsets, erased_windows = read_erased_rows(settings.kafka, [topic.name for topic in topics])
-    topics = [replace(t, erased_offsets=erased_offsets, erased_windows=erased_windows.get(t.name, ())) for t in topics]
-    outdated = read_outdated(settings.kafka, [topic.name for topic in topics])
-    return [replace(topic, outdated=outdated) for topic in topics]
+    names = [topic.name for topic in topics]
+    erased_offsets = read_erased(settings.kafka, names)
+    outdated = read_outdated(settings.kafka, names)
+    return [replace(topic, erased_offsets=erased_offsets, outdated=outdated) for topic in topics]
 
 
 def _describe_result_topic(

@@ -42,7 +42,9 @@ def find_tables(catalog: Catalog, names: Sequence[str]) -> list[SqlTable]:
     writable_names = " ".join(table.name for table in list_writable_tables(catalog))
     hint = f"name some or all tables: fluvial simulate {writable_names}"
     if not writable_names:
-        hint = "declare a table that is not external; the shipped pipelines take `fluvial simulate sensors` and `posts`"
+        hint = (
+            "declare a table that is not external; the shipped applications take `fluvial simulate sensors` and `posts`"
+        )
     if not names:
         raise SimulationError("nothing to simulate", hint=hint)
     for name in names:

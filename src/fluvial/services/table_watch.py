@@ -41,9 +41,8 @@ class TableWatch:
         self.add_tables(catalog)
 
     def add_tables(self, catalog: Catalog) -> None:
-        """Watch the tables of other declarations too. A pipeline still needs the events that its topic's table refuses."""
-        tables = self._tables | {table.topic: table for table in catalog.tables.values()}
-        self._tables = {topic: table for topic, table in tables.items() if not catalog.has_pipelines_on(topic)}
+        """Watch the tables of other declarations too."""
+        self._tables = self._tables | {table.topic: table for table in catalog.tables.values()}
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:

@@ -1,4 +1,4 @@
-"""Worker, sink, ticker and copiers in one process, and bounded runs that end when all records are processed."""
+"""Worker, sink and copiers in one process, and bounded runs that end when all records are processed."""
 
 import asyncio
 import logging
@@ -12,11 +12,9 @@ from faust.types import TP
 
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.diagnostics.traces import traced
-from fluvial.base.process_share import read_process_share
 from fluvial.base.transport.bad_ranges import BadRangeError
 from fluvial.base.transport.gaps import AcceptedGaps
 from fluvial.base.transport.groups import GroupPosition, GroupProgress
-from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.services import (
     require_runnable,
@@ -25,22 +23,17 @@ from fluvial.deployment.changes.services import (
     settings_without,
 )
 from fluvial.deployment.monitoring.health import ReadinessCheck, monitored
-from fluvial.producers.ticks import Ticker
-from fluvial.services.engine_tasks import EngineTasks
 from fluvial.services.external import Copiers, open_copiers
 from fluvial.services.lifecycle import run_apps, service_metrics
 from fluvial.services.overtaken import run_without_overtaken
 from fluvial.services.reloading import FollowRevisions, ignore_revisions
 from fluvial.services.sink import WatchedSink, build_sink
-from fluvial.services.split_keys import SplitKeyTasks
-from fluvial.services.ticker import live_topics, new_ticker
 from fluvial.services.trimming import TopicTrimmer
 from fluvial.services.under_traffic import catch_up_under_traffic
 from fluvial.services.worker import building_worker, reload_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.views.routing.extension import Routers
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.views.saved.task import RowSaver
@@ -56,8 +49,6 @@ OWN_POLL_SECONDS = 0.01
 MAX_RECORDS_PER_SECOND = 10_000_000
 REPORT_SECONDS = 1.0
 REPORTS_PER_REQUEST = 5
-# While the worker has so many records of a pipeline left to read, the sink collects its rows.
-BACKFILL_RECORDS = 200_000
 
 
 async def run_together(
@@ -68,7 +59,7 @@ async def run_together(
     started: Callable[[], object] = lambda: None,
     follow: FollowRevisions = ignore_revisions,
 ) -> None:
-    """Run worker, sink, ticker and copiers until SIGINT or SIGTERM. ``from_available`` are gaps that may be skipped.
+    """Run worker, sink and copiers until SIGINT or SIGTERM. ``from_available`` are gaps that may be skipped.
 
     ``started`` is called when they have connected and found their topics and tables.
 
@@ -90,17 +81,11 @@ async def _run_together(
     async with (
         open_copiers(settings, catalog, from_available) as copiers,
         _worker_and_sink(settings, catalog, from_available, follow) as (worker, sink),
-        open_publisher(settings.kafka) as publisher,
     ):
-        ticked_topics = live_topics(settings, catalog) if read_process_share().number == 0 else set()
-        ticker = new_ticker(settings, ticked_topics, publisher)
-        ready, asks = (
-            _ready(worker, sink, copiers, ticker),
-            (*service_metrics(worker, sink), sink.stores.collect, ticker.collect, copiers.collect),
-        )
-        async with monitored(settings.watch, "run", ready, *asks):
+        collectors = (*service_metrics(worker, sink), sink.stores.collect, copiers.collect)
+        async with monitored(settings.watch, "run", _ready(worker, sink, copiers), *collectors):
             started()
-            await run_apps([worker.app, *sink.apps], ticker.run(asyncio.Event()), copiers.run())
+            await run_apps([worker.app, sink.app], copiers.run())
 
 
 async def run_until_caught_up(
@@ -111,15 +96,14 @@ async def run_until_caught_up(
     *,
     written_views: Sequence[str] = (),
 ) -> bool:
-    """Run worker and sink until all records in the topics are processed and repaired; open windows become early rows.
+    """Run worker and sink until all records in the topics are processed, and their rows are in Cassandra.
 
-    No ticker runs, so only the copies of external topics advance to the current time. ``from_available`` as in
-    `run_together`. Return False if a signal stopped the run before that.
+    ``from_available`` as in `run_together`. Return False if a signal stopped the run before that.
 
     With ``written_views``, the sink leaves the rows of all others in Kafka.
 
     Raises:
-        MissingOffsetsError: Kafka has deleted records that some views or pipelines need. The others have caught up.
+        MissingOffsetsError: Kafka has deleted records that some tables or views need. The others have caught up.
         BadRangeError, ChangeError: likewise, if they are paused, or this machine lacks their Python code.
         FluvialError: one of them failed.
     """
@@ -169,7 +153,7 @@ async def _run_bounded(
             raise BadRangeError(await worker.pauses.wait_for_stop())
 
         endings = [asyncio.create_task(catch_up()), asyncio.create_task(outlast_traffic())]
-        await run_apps([worker.app, *(sink.apps if sink.topics else ())], *endings, stop_at_bad_range())
+        await run_apps([worker.app, *([sink.app] if sink.topics else [])], *endings, stop_at_bad_range())
     has_caught_up = any(ending.done() and not ending.cancelled() for ending in endings)
     for extension in worker.context.extensions:
         if has_caught_up and isinstance(extension, RowSaver):
@@ -202,25 +186,13 @@ async def _worker_and_sink(
                 )
                 clients.callback(sink.close)
             worker.assignment.check_stores = None  # the sink has just made this check, and repeats it
-            sink.expects_more = partial(_should_collect, worker, {p.result_topic: p for p in catalog.engine.pipelines})
             async with follow(settings, [partial(sink.follow, registry), partial(reload_worker, worker, registry)]):
                 yield worker, sink
 
 
-def _should_collect(worker: Worker, pipelines: Mapping[str, PipelineOutline], result_topic: str) -> bool:
-    """Return whether writing a topic's rows now would take processor time that the worker needs more urgently."""
-    if (pipeline := pipelines.get(result_topic)) is None:
-        return False
-    unread = sum(stage.unread_offsets for tp, stage in worker.stages.items() if tp.topic == pipeline.source)
-    return unread >= BACKFILL_RECORDS or (worker.path.is_behind and pipeline.window.keeps_only_newest)
-
-
-def _ready(worker: Worker, sink: Sink, copiers: Copiers, ticker: Ticker | None = None) -> ReadinessCheck:
+def _ready(worker: Worker, sink: Sink, copiers: Copiers) -> ReadinessCheck:
     """Return a function that names the parts that are not ready, with the reasons."""
-    parts = {"worker": worker.not_ready_reason, "sink": sink.not_ready_reason}
-    parts["copier"] = copiers.not_ready_reason
-    if ticker is not None:
-        parts["ticker"] = ticker.not_ready_reason
+    parts = {"worker": worker.not_ready_reason, "sink": sink.not_ready_reason, "copier": copiers.not_ready_reason}
 
     def why_not_ready() -> str | None:
         found = {name: part() for name, part in parts.items()}
@@ -232,12 +204,10 @@ def _ready(worker: Worker, sink: Sink, copiers: Copiers, ticker: Ticker | None =
 async def _caught_up(
     settings: Settings, progress: GroupProgress, worker: Worker, sink: Sink, topics: set[str], report: ReportProgress
 ) -> None:
-    # Open windows are published last. They belong into the same batches as the other rows of their keys.
-    sink.expects_more = lambda topic: not _is_correcting_alerts(worker)
+    # The last refreshes replace many rows, so the sink collects them until then.
+    sink.expects_more = lambda topic: True
     await worker.assigned.wait()
-    pipelines = worker.extension(EngineTasks)
-    await pipelines.mark_new_versions()
-    # The worker's own position counts, not the committed offsets: with a new generation or pipeline it is behind them.
+    # The worker's own position counts, not the committed offsets: with a new generation or view it is behind them.
     wait_for_worker = partial(
         _wait_for_no_lag,
         partial(_read_worker_positions, settings, progress, worker, topics),
@@ -246,23 +216,9 @@ async def _caught_up(
         report,
         worker.finish,
     )
-    while True:
-        repair_jobs = pipelines.repair_jobs
-        await wait_for_worker()
-        if await pipelines.close_overtaken_windows():
-            continue
-        if pending := pipelines.count_pending_repairs():
-            report(ProgressUpdate("worker", f"repairing the rows of {pending:,} late events"))
-        await pipelines.repair_all()
-        if pipelines.repair_jobs == repair_jobs:  # otherwise, corrections may be on their way to other pipelines
-            break
-    while pending := sum(stage.count_open_requests() for stage in worker.stages.values()):
-        report(ProgressUpdate("worker", f"correcting the alerts of {pending:,} keys"))
-        await asyncio.sleep(POLL_SECONDS)
+    await wait_for_worker()
     await worker.finish()
-    await worker.flusher.publish_open_rows()
     async with sink.collecting_streams():
-        await pipelines.repair_all()
         # Each round ends an epoch of the views, or does a further portion of their work.
         has_dirty_views = any(stage.plan.views for stage in worker.stages.values())
         while has_dirty_views:
@@ -276,14 +232,13 @@ async def _caught_up(
             "sink",
             report,
         )
-    await worker.extension(SplitKeyTasks).watch.check_now()
     log.info("caught up: everything that was in the topics is in Cassandra")
 
 
 def _read_worker_positions(
     settings: Settings, progress: GroupProgress, worker: Worker, topics: set[str]
 ) -> list[GroupPosition]:
-    """Return the positions of a worker. A router's have its group in the place of the topic, which pipelines may read too."""
+    """Return the positions of a worker. A router's have its group in the place of the topic."""
     positions = []
     for table in (plan.tables[0].table for plan in worker.context.factory.plans.values() if plan.is_routed):
         group = router_group(settings, table)
@@ -299,11 +254,6 @@ def _list_sink_offsets(sink: Sink) -> dict[TP, int]:
     """A run does not wait for the partitions at a bad range."""
     offsets = {tp: prefix.position for tp, prefix in sink.app.consumer.prefixes.items()}
     return offsets | dict.fromkeys(sink.pauses.list_refused(), sys.maxsize)
-
-
-def _is_correcting_alerts(worker: Worker) -> bool:
-    """Return whether corrections of alerts are pending. Unlike repairs, they read rows, so the sink must not hold any back."""
-    return any(stage.count_open_requests() for stage in worker.stages.values())
 
 
 async def _wait_for_no_lag(

@@ -17,6 +17,7 @@ from fluvial.sinks.app import Sink
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker.app import Worker
 from fluvial.stream_apps.worker.stage import PartitionStage
@@ -40,10 +41,7 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
     progress = await asyncio.to_thread(
         RebuildProgress, settings, worker.context.factory.deployment, list_awaited_steps(catalog, names)
     )
-    while (backlog := await asyncio.to_thread(progress.poll)) is not None:
-        if backlog.has_only_new_repairs:
-            progress.skip()
-            continue
+    while await asyncio.to_thread(progress.poll) is not None:
         for state in worker.context.list_states():
             if worker.app.flow_control.is_active():
                 await asyncio.wait([worker.context.start_visit(state, worker.flusher.flush_if_due)])
@@ -51,14 +49,11 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
             worker.extension(ViewTasks).write_barriers()
         await asyncio.sleep(FLUSH_SECONDS)
         await worker.checkpoints.write_each(worker.context.list_states())
-    await worker.flusher.publish_open_rows()
     await worker.checkpoints.finish()
     await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, sink.topics, Patience())
 
 
 def _find_origin_offsets(stage: PartitionStage) -> tuple[int, ...]:
-    from fluvial.stream_apps.views.runtime.table_operator import TableOperator  # loads DuckDB and Arrow
-
     return stage.operators_of(TableOperator)[0].table.history.origin_offsets
 
 
@@ -74,6 +69,6 @@ async def _wait_for_traffic(settings: Settings, worker: Worker, topics: Collecti
         origin_offsets = {tp: _find_origin_offsets(stage) for tp, stage in stages.items() if stage.plan.is_routed}
         has_routed = all(sum(origin_offsets[tp]) >= sum(logs[origins[tp.topic]].end_offsets) for tp in origin_offsets)
         if has_routed and all(stage.live_offset >= ends[tp] for tp, stage in stages.items()):
-            # The ticks include the marks that the run itself writes.
+            # Marks do not count, because the run writes them itself.
             event_counts.add(sum(stage.records - stage.ticks for stage in stages.values()))
         await asyncio.sleep(POLL_SECONDS)

@@ -7,7 +7,7 @@ stuck with its partitions for that time.
 import dataclasses
 import gc
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
@@ -25,7 +25,6 @@ from fluvial.base.transport.fetch import compile_kernels
 from fluvial.base.transport.gapless import compile_partitioner
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.errors import SchemaError
-from fluvial.services.engine import ServicesFacet
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.format import block_hashes
 from fluvial.stream_apps.checkpoints.snapshots import Blocks, arrays_of, blocks_of
@@ -35,12 +34,11 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.worker.placement import Partitioning, key_fields
 from fluvial.stream_apps.worker.stage import PartitionStage
 
 log = logging.getLogger(__name__)
 
-# An event, one that closes its windows, and a late one.
+# The last event arrives out of order.
 TIMES = (0, 10**12, 0)
 SAMPLE_VIEW = """
 CREATE TABLE samples (id BIGINT NOT NULL, event_time TIMESTAMPTZ NOT NULL, label VARCHAR)
@@ -56,10 +54,9 @@ CREATE MATERIALIZED VIEW firsts AS SELECT id FROM samples QUALIFY rank() OVER (P
 
 
 def compile_all(catalog: Catalog) -> None:
-    """Like `compile_declared`, and also views and all built-in aggregates, so that no other declaration has to wait later."""
+    """Like `compile_declared`, and also the kernels of views if it has none, so that no other declaration has to wait later."""
     compile_declared(catalog)
     compile_views()
-    ServicesFacet.load().compile_aggregates()
 
 
 def compile_declared(catalog: Catalog) -> None:
@@ -67,7 +64,6 @@ def compile_declared(catalog: Catalog) -> None:
     warm_up_plans(catalog, catalog.plans())
     compile_kernels()
     compile_partitioner()
-    catalog.load_facet(ServicesFacet).compile_repairs()
 
 
 def _sample_writers(catalog: Catalog) -> TopicEncoders:
@@ -91,15 +87,11 @@ def _keep_first_view(plan: TopicPlan) -> TopicPlan:
 
 @contextmanager
 def announced_compilation(say: Callable[[str], object]) -> Iterator[None]:
-    """Say once that code is being compiled, if that happens inside.
-
-    All built-in aggregates are then compiled too, so that no other combination of them has to wait later.
-    """
+    """Say once that code is being compiled, if that happens inside."""
     listener = _FirstCompilation(say)
     with install_listener("numba:compile", listener):
         yield
     if listener.has_started:
-        ServicesFacet.load().compile_aggregates()
         gc.collect()  # a service keeps all objects that exist at the end of its start
 
 
@@ -111,9 +103,7 @@ class _FirstCompilation(Listener):  # type: ignore[misc]
     def on_start(self, event: Any) -> None:
         if not self.has_started:
             self.has_started = True
-            self._say(
-                "compiling code for later runs: about a minute after an installation, seconds for a new aggregate"
-            )
+            self._say("compiling code for later runs: about a minute after an installation")
 
     def on_end(self, event: Any) -> None:
         """Do nothing."""
@@ -121,19 +111,17 @@ class _FirstCompilation(Listener):  # type: ignore[misc]
 
 def warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSettings | None = None) -> None:
     """Process generated records with each plan, and restore the resulting state."""
-    engine = catalog.load_facet(ServicesFacet)
     schemas = {topic.name: dict(topic.schema) for topic in catalog.topics}
     partitions = dict.fromkeys(schemas, 1)
     writers = _sample_writers(catalog)
-    key_field = key_fields(catalog, plans)
     if any(plan.tables for plan in plans.values()):
         compile_views(settings)
     for topic, plan in plans.items():
-        if catalog.division.is_routed and plan.erasing_steps:  # packs and bundles cannot be made up
+        if catalog.division.is_routed:  # packs and bundles cannot be made up
             continue
         schema = schemas[topic]
         try:
-            records = _records(plan, schema, engine.list_state_fields(plan))
+            records = _records(plan, schema)
         except SchemaError:  # no records can be generated: its loops are compiled at its first real record
             continue
         first, restarted = (
@@ -143,16 +131,13 @@ def warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: Wo
                 Decoder(schema, StaticSchemas({1: schema})),
                 limit=DeadLetterLimit(ratio=1.0, run=len(TIMES) + 1),
                 max_ahead_ms=0,
-                upstream_partitions=plan.upstream_partitions(partitions),
-                partitioning=Partitioning(key_field[topic], partitions[topic]) if topic in key_field else None,
                 partitions=partitions,
                 settings=settings,
             )
             for _ in range(2)
         )
-        encode_output(first.process(records), plan, writers, partitions)
-        engine.warm_up_stage(first, records, writers)
-        encode_output(first.flush(Flush(FlushReason.END_OF_RUN)), plan, writers, partitions)
+        encode_output(first.process(records), plan, writers)
+        encode_output(first.flush(Flush(FlushReason.END_OF_RUN)), plan, writers)
         snapshot = first.state(first.snapshot_buffer())
         for component in snapshot["components"].values():
             for part in component["arrays"].values():
@@ -185,13 +170,12 @@ def compile_views(settings: WorkerSettings | None = None) -> None:
         records = columns_of(plan.topic, 0, [record], record.offset + 1)
         # Fetched records are writable, for which the search of headers is compiled separately.
         values = dataclasses.replace(records.value, buffer=records.value.buffer.copy())
-        encode_output(stage.process(dataclasses.replace(records, value=values)), plan, _sample_writers(catalog), {})
+        encode_output(stage.process(dataclasses.replace(records, value=values)), plan, _sample_writers(catalog))
 
 
-def _records(plan: TopicPlan, schema: Any, null_fields: Iterable[str] = ()) -> RecordColumns:
+def _records(plan: TopicPlan, schema: Any) -> RecordColumns:
     writer = DatumWriter(schema, 1)
     blank = {f["name"]: _blank(f["type"]) for f in schema["fields"]}
-    blank |= dict.fromkeys(null_fields)
     values = [writer.write(blank | {plan.event_time: t}) for t in TIMES]
     n = len(values)
     value = spans_from_strings(values)

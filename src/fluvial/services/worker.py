@@ -28,18 +28,16 @@ from fluvial.deployment.provision.topic_settings import find_short_retentions, r
 from fluvial.deployment.provision.topics import required_retentions
 from fluvial.errors import FluvialError
 from fluvial.services.encoders import topic_encoders
-from fluvial.services.engine import ServicesFacet
 from fluvial.services.lifecycle import run_apps, service_metrics
 from fluvial.services.memory import reuse_batch_memory
 from fluvial.services.overtaken import run_without_overtaken
 from fluvial.services.reloading import FollowRevisions, Revision, ignore_revisions
 from fluvial.services.snapshot_tasks import SnapshotTasks
-from fluvial.services.split_keys import SplitKeyTasks
 from fluvial.services.trimming import TopicTrimmer
 from fluvial.services.warm_up import warm_up
 from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints, open_checkpoints_for_writing
+from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints_for_writing
 from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.plans import TopicPlan
@@ -51,15 +49,14 @@ from fluvial.stream_apps.views.saved.task import RowSaver
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker.app import Worker, WorkerServices
 from fluvial.stream_apps.worker.encoding import TopicEncoders
-from fluvial.stream_apps.worker.first_offsets import TableLogs, settle_first_offsets, settle_table_offsets
-from fluvial.stream_apps.worker.placement import key_fields
+from fluvial.stream_apps.worker.first_offsets import TableLogs, settle_table_offsets
 from fluvial.stream_apps.worker.rebuilds import view_generations
 from fluvial.stream_apps.worker.stage_factory import StageFactory
 from fluvial.stream_apps.worker.tasks.topic_guard import TopicGuard
 
 log = logging.getLogger(__name__)
 
-# Final rows wait for a description of the topics, but no longer than this.
+# Batches wait for a description of the topics, but no longer than this.
 DESCRIBE_SECONDS = 2.0
 
 
@@ -97,7 +94,7 @@ def build_worker(
     *,
     traces: Tracer = NO_TRACING,
 ) -> Worker:
-    """Return a worker for the configured pipelines. Contacts Kafka and the registry.
+    """Return a worker for the configured tables and views. Contacts Kafka and the registry.
 
     ``from_available`` are the gaps in the log that may be skipped.
 
@@ -105,7 +102,7 @@ def build_worker(
         ProvisioningError: a topic is missing.
         SchemaError: a schema is not registered.
         ChangeError: a declaration needs `fluvial apply`.
-        PipelineError: the settings name an unknown pipeline.
+        PipelineError: the settings name an unknown table or view.
     """
     with building_worker(settings, catalog, registry, from_available, traces) as worker:
         return worker
@@ -120,27 +117,21 @@ def building_worker(
     deployment = read_deployment(settings)
     catalog = settle_versions(settings, catalog, deployment)
     plans = catalog.plans(settings.worker.pipelines)
-    rekeyed = {topic for plan in plans.values() for topic in plan.rekeyed_topics}
     # Before the warm-up, which may compile for a minute.
     partitions = partition_counts(
-        settings.kafka, {*plans, *rekeyed, settings.kafka.topic(checkpoint_topic(settings.worker.group))}
+        settings.kafka, {*plans, settings.kafka.topic(checkpoint_topic(settings.worker.group))}
     )
-    has_files = any(plan.erasing_steps for plan in plans.values())
-    checkpoints = open_checkpoints_for_writing(settings) if has_files else open_checkpoints(settings)
-    if has_files:
-        refuse_set_back_kafka(settings, checkpoints.storage, deployment, plans)
+    checkpoints = open_checkpoints_for_writing(settings)
+    refuse_set_back_kafka(settings, checkpoints.storage, deployment, plans)
     with ThreadPoolExecutor(1, "fluvial-warm-up") as pool:
         warming_up = pool.submit(warm_up, catalog, plans, settings.worker)
         retentions = required_retentions(catalog, settings.kafka, settings.worker.group)
         admin = KafkaAdmin.connect(settings.kafka)
         raise_settings(admin, find_short_retentions(admin, retentions))
         guard = _new_guard(settings, set(partitions))
-        writers = topic_encoders(plans, rekeyed, catalog, registry)
+        writers = topic_encoders(plans, catalog, registry)
         generation = settings.worker.generation
         erased = read_erased(settings.kafka, plans, below_generation=generation) if generation else NOTHING_ERASED
-        # Only their oldest windows lack deleted events. A new view needs the consent that `fluvial apply` records.
-        pipeline_steps = catalog.select_units(settings.worker.pipelines)
-        first_offsets = settle_first_offsets(settings, plans, pipeline_steps, deployment)
         if generation > deployment.recorded_generation:
             warming_up.result()  # declarations that fail must not be recorded
             # Slow to import, and rarely needed.
@@ -148,29 +139,21 @@ def building_worker(
             from fluvial.deployment.changes.raised_generation import record_raised_generation
 
             require_writable_generation(settings.cassandra, generation, "worker.generation")
-            deployment = record_raised_generation(settings, catalog, registry, deployment)
+            deployment = record_raised_generation(settings, catalog, deployment)
         require_runnable(left_out_by_workers(settings, catalog, deployment))
         factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
-        engine = catalog.load_facet(ServicesFacet)
-        factory = replace(
-            factory,
-            first_offsets={**first_offsets, **factory.first_offsets},
-            lookups=engine.load_tables(settings, catalog, registry, deployment),
-        )
         services = WorkerServices(
             extensions=(
                 ViewTasks,
                 partial(Routers, settings=settings, registry=registry, gaps=from_available),
                 partial(TaskLag, settings=settings),
-                engine.prepare_tasks(settings, catalog, plans),
-                partial(SplitKeyTasks, settings=settings, catalog=catalog),
                 partial(TopicTrimmer, settings=settings),
                 partial(RowSaver, settings=settings),
                 partial(SnapshotTasks, settings=settings),
             ),
             guard=guard,
             check_stores=partial(_check_stores, settings, catalog, deployment),
-            check_columns=partial(require_applied_columns, settings, catalog) if catalog.tables else None,
+            check_columns=partial(require_applied_columns, settings, catalog),
             erased=erased,
             storage=checkpoints.storage,
             grace_seconds=choose_grace_seconds(settings),
@@ -193,19 +176,12 @@ def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> t
     settings, catalog, deployment = revision
     running = worker.context.factory
     catalog = settle_versions(settings, catalog, deployment)
-    # Their operators stay, so the new plans must have the same objects.
-    pipelines = [pipeline for plan in running.plans.values() for pipeline in plan.pipelines]
-    plans = catalog.plans_with(pipelines, settings.worker.pipelines)
-    rekeyed = {topic for plan in plans.values() for topic in plan.rekeyed_topics}
+    plans = catalog.plans(settings.worker.pipelines)
     checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
-    partitions = partition_counts(settings.kafka, {*plans, *rekeyed, checkpoints})
+    partitions = partition_counts(settings.kafka, {*plans, checkpoints})
     factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
-    of_pipelines = {
-        name: running.first_offsets.get(name, {}) for name in catalog.select_units(settings.worker.pipelines)
-    }
-    factory = replace(factory, first_offsets={**of_pipelines, **factory.first_offsets}, lookups=running.lookups)
     factory = add_former_views(factory, running)
-    return factory, add_former_encoders(topic_encoders(plans, rekeyed, catalog, registry), worker.path.writers, factory)
+    return factory, add_former_encoders(topic_encoders(plans, catalog, registry), worker.path.writers, factory)
 
 
 def build_factory(
@@ -224,8 +200,6 @@ def build_factory(
         {topic: Decoder(add_required_columns(catalog.schema_of(topic), deployment), registry) for topic in plans},
         partitions,
         deployment,
-        key_fields=key_fields(catalog, plans),
-        erased_for_rebuilds=read_erased(settings.kafka, plans) if deployment.rebuilds else NOTHING_ERASED,
         skipped_by_views=read_skipped_by_views(settings.kafka, origins, view_generations(plans.values(), deployment)),
         first_offsets={
             **settle_shuffle_starts(settings, plans, partitions, deployment),
@@ -247,7 +221,7 @@ def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:
 
 
 def _check_stores(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
-    """Refuse a log other than that of the tables' rows. Without Cassandra, start anyway: only repairs need it.
+    """Refuse a log other than that of the tables' rows. Without Cassandra, start anyway: workers do not need it.
 
     Sinks make the same check before they write.
     """

@@ -117,7 +117,7 @@ class KafkaSettings(ServerSection):
     )
     topic_partitions: CommaSeparated = Field(
         "",
-        description="topics with another number of partitions; the first match applies: iot.readings=64, *.late=1",
+        description="topics with another number of partitions; the first match applies: iot.readings=64, *.dead-letter=1",
     )
     replication_factor: int | None = Field(
         None, ge=1, description="replicas of new topics. Unless it is set, they get one for each broker, up to three"
@@ -252,6 +252,6 @@ class CassandraSettings(ServerSection):
     )
     results_archive: str | None = Field(
         None,
-        description="directory or URL where `fluvial archive --results` keeps final rows; `fluvial query` names it when rows "
+        description="directory or URL where `fluvial archive --results` keeps the rows of views; `fluvial query` names it when rows "
         "have expired, and SQL has them as the tables archived_…",
     )

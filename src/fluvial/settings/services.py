@@ -15,7 +15,7 @@ MIN_VIEW_MEMORY_MB = 256
 
 
 class WorkerSettings(Section):
-    """Workers, which store tables and compute views and pipelines."""
+    """Workers, which store tables and compute views."""
 
     group: str = Field("fluvial-worker", description="consumer group; also names its checkpoints")
     instance_id: str | None = Field(
@@ -24,9 +24,7 @@ class WorkerSettings(Section):
         "auto: a free id of this machine; otherwise a permanent id that no other process uses; "
         "empty: dynamic membership",
     )
-    pipelines: CommaSeparated = Field(
-        "", description="the tables, views and pipelines to run, as with --only; empty: all"
-    )
+    pipelines: CommaSeparated = Field("", description="the tables and views to run, as with --only; empty: all")
     declarations: CommaSeparated = Field(
         "", description="SQL files, Python files or modules with declarations; services only use the Python ones"
     )
@@ -48,11 +46,9 @@ class WorkerSettings(Section):
         description="number of tasks among which the keys of tables and views are divided; `fluvial apply` changes it. "
         "unset: as deployed, which at first is one for each of up to four partitions, and otherwise one",
     )
-    repair: bool = Field(
-        True, description='recompute rows after late events; false: as if all pipelines declared late="drop"'
-    )
     archive: str | None = Field(
-        None, description="directory or URL of `fluvial archive`: repairs read it for events that Kafka no longer has"
+        None,
+        description="directory or URL of `fluvial archive`: rebuilds and audits read it for events that Kafka no longer has",
     )
     checkpoint_seconds: float = Field(10.0, gt=0)
     max_ahead_seconds: float = Field(
@@ -71,12 +67,6 @@ class WorkerSettings(Section):
     web_port: int | None = Field(None, description="port of Faust's web server; unset: off")
     tick_seconds: float = Field(
         1.0, gt=0, description="interval of ticks, which advance the watermarks of idle partitions"
-    )
-    silence_seconds: float = Field(
-        60.0,
-        ge=0,
-        description="if alerts or rollups wait for the window of a silent key, it is closed this long after the key's next "
-        "event would have closed it; 0: only by the pipeline's idle timeout",
     )
     view_cache_dir: str = Field(
         "",
@@ -134,11 +124,6 @@ class SinkSettings(Section):
     max_in_flight: int = Field(
         256, ge=1, description="upper bound of concurrent batches; the actual limit adapts below it"
     )
-    retention_days: int = Field(
-        0, ge=0, description="retention of new rows of pipelines that declare none; 0: unlimited"
-    )
-    raw_readings: bool = Field(False, description="also write every reading to sensor_readings")
-    raw_retention_days: int = Field(30, ge=0, description="retention of sensor_readings; 0: unlimited")
     web_port: int | None = None
 
 
@@ -342,7 +327,7 @@ class SqlSettings(Section):
 
 
 class WatchSettings(Section):
-    """Address of /metrics, /healthz and /readyz of each worker, sink, ticker, feed and `fluvial run`."""
+    """Address of /metrics, /healthz and /readyz of each worker, sink, copier, feed and `fluvial run`."""
 
     host: str = Field("127.0.0.1", description="address to listen at; 0.0.0.0: all addresses of this machine")
     port: int | None = Field(

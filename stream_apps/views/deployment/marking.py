@@ -61,7 +61,7 @@ def _wait_for_router(settings: Settings, table: SqlTable, ends: Mapping[int, int
 
 
 def _route_without_workers(settings: Settings, catalog: Catalog, table: SqlTable, ends: Mapping[int, int]) -> None:
-    # These load DuckDB, which the erasure of pipelines does without.
+    # These load DuckDB, and are only needed while no worker runs.
     from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
     from fluvial.stream_apps.views.routing.router import Route
 

@@ -415,9 +415,8 @@ class StoredTableReader:
             self._decoder,
             self._plan,
             max_ahead_ms=int(self._settings.worker.max_ahead_seconds * 1000),
-            upstream_partitions=0,
         )
-        batch = self._rebuilds[records.partition].skip_old_events(self._step.name, batch)
+        batch = self._rebuilds[records.partition].skip_erased(self._step.name, batch)
         flow = Flow(records, batch, records.next_offset, StageOutput())
         table = partition.table.fork()
         for update in apply_slices(table, flow, cut_batch(flow, ())):

@@ -1,6 +1,6 @@
 """Marks that must not overtake the records in a table's topic. The router forwards them from its first partition.
 
-There, a mark is wrapped into one header. So all other readers of that topic take it for a tick without effect.
+There, a mark is wrapped into one header. So all other readers of that topic take it for a mark without effect.
 """
 
 import json

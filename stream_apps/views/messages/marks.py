@@ -49,10 +49,11 @@ _MAX_BUCKETS = 1 << 22
 
 
 def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> ProducerRecord:
-    """Return a mark. To pipelines, it is a tick for the earliest possible time, which changes no window."""
+    """Return a mark. It is stored as a tick for the earliest possible time, which tells it from the ticks in old topics."""
     headers = ((TICK_HEADER, b"%d" % EARLIEST_MS), (header, value))
     if plan.upstream is None:
         return ProducerRecord(MARK_KEY, None, headers, partition)
+    # During a rolling upgrade, workers of earlier releases refuse a mark in the shuffle topic without this header.
     return ProducerRecord(None, None, (*headers, (UPSTREAM_HEADER, b"0")), partition)
 
 

@@ -14,7 +14,7 @@ from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.base.formats.columnar.columns import longs, values_of
 from fluvial.base.formats.columnar.integers import find_remainders
 from fluvial.base.formats.columnar.keys import record_keys
-from fluvial.base.formats.columnar.records import I64, Mask, Spans, take_columns
+from fluvial.base.formats.columnar.records import I64, Column, Mask, Spans, take_columns
 from fluvial.base.formats.row_versions import MAX_OFFSET
 from fluvial.base.results.layout import ALL_EXACT, EXACT, PARTITION, ROW_ID, SHARD, ViewLayout
 from fluvial.base.results.rows import cells_to_fields, compute_cells, fields_to_cells
@@ -25,7 +25,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import ADDED, are_distinct, filter_versions, numbers_of
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows, hash_rows, mix
 from fluvial.stream_apps.worker.encoding import as_deletions
-from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, ResultChanges, TopicColumns
+from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, ResultChanges
 from fluvial.stream_apps.worker.spare_thread import read_cpu_seconds
 from fluvial.stream_apps.worker.usage import Usage
 
@@ -35,6 +35,15 @@ MAX_RECORD_BYTES = 990_000
 MAX_DELETION_BYTES = 999_000
 # The bits of an id that stay beside a sign and the microseconds, which take ten.
 OWN_ID_BITS = 53
+
+
+@dataclass(frozen=True, slots=True)
+class TopicColumns:
+    """Records for a result topic: their record keys, and a column for each field of its schema."""
+
+    topic: str
+    keys: Spans
+    columns: Mapping[str, Column]
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,7 +70,7 @@ class Routers(WorkerExtension):
         self._publishers = worker.publishers
         self._settings = settings
         self._registry = registry
-        # Pipelines on the same topic use up the choices of their own copy.
+        # A choice is used up when its gap is skipped, and the worker's consumer has its own.
         self._accepted_gaps = copy.deepcopy(gaps) or AcceptedGaps()
         self._running: dict[PartitionState, _Running] = {}
         self._deliveries: set[asyncio.Task[None]] = set()

@@ -78,7 +78,7 @@ class Packer:
         return replace_whole_batches(batch.columns(), batch.select_encoded(), max_bytes, self._chooser, self._schemas)
 
     def pack_merged(self, merged: Merged, unrouted: int = 0) -> list[ProducerRecord]:
-        """Return at least one pack for each task. Ticks and marks are left out.
+        """Return at least one pack for each task. Marks, and the ticks of old topics, are left out.
 
         Raises:
             RegistryUnavailableError: a writer's schema is not known yet.

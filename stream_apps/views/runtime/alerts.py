@@ -210,7 +210,11 @@ class ViewAlerts:
 
     def _as_columns(self, alerts: Sequence[Alert], offset: int) -> dict[str, Column]:
         count = len(alerts)
-        texts = {"rule": self._view.name, "pipeline": self._view.name, "severity": self._declared.severity}
+        texts = {
+            "rule": self._view.declared.rule_name,
+            "pipeline": self._view.name,
+            "severity": self._declared.severity,
+        }
         numbers = self._origin | {"source_offset": self._view.division.version_base + offset}
         starts = longs(np.array([alert.window_start for alert in alerts]))
         values = doubles(np.array([alert.value for alert in alerts], np.float64))

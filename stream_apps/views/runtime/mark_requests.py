@@ -75,7 +75,7 @@ class MarkRequests:
         if request.reason is FlushReason.TIMER:
             self._timer = request
             self._add_marks(output, filter(self._is_rested, self._list_unmarked(runners)))
-        elif request.reason is not FlushReason.END_OF_REPAIR:
+        else:
             self._add_marks(output, self._list_unmarked(runners))
 
     def _list_unmarked(self, runners: Sequence[ViewRunner]) -> list[ViewRunner]:

@@ -10,6 +10,7 @@ from fluvial.base.diagnostics import metrics
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.results.layout import PARTITION
 from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
+from fluvial.stream_apps.declare.alerts import FIRING, SUPPRESSED
 from fluvial.stream_apps.plan.views.nodes import LOGICAL_PARTITION, SIGN
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import ViewStep
@@ -32,6 +33,7 @@ from fluvial.stream_apps.worker.usage import Usage
 
 # The label values of changes in metrics, with their signs.
 _CHANGE_SIGNS = {"added": 1, "removed": -1}
+_ALERT_STATES = (FIRING, "resolved", SUPPRESSED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,9 @@ class ViewOutputs:
     def list_counters(self) -> list[tuple[metrics.MetricSpec, tuple[str, ...]]]:
         """Return the counters that its output can increase, with their labels."""
         changes = [(metrics.VIEW_CHANGES, (self._view.name, change)) for change in _CHANGE_SIGNS]
-        return [*changes, (metrics.VIEW_FAILURES, (self._view.name,))]
+        declared = self._view.declared
+        alerts = [(metrics.ALERTS, (declared.rule_name, state)) for state in _ALERT_STATES if declared.alert]
+        return [*changes, *alerts, (metrics.VIEW_FAILURES, (self._view.name,))]
 
     def _add_rows(self, output: StageOutput, last_changes: pa.Table, offset: int, time_ms: int) -> None:
         context = self._context

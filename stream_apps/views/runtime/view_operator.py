@@ -333,10 +333,10 @@ class ViewOperator(Operator):
         self.progress = self._marks.review(self.runners, dirty, self._newest_event_ms)
 
     def ledger(self) -> dict[str, int] | None:
-        """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows or pending alerts."""
+        """Return the outcomes. ``holds_rows`` is 1 while it has dirty rows or pending alerts."""
         if self._step.is_former:
             return None
-        counts = {outcome: self.counts[outcome] for outcome in (*_OUTCOMES, "late")}
+        counts = {outcome: self.counts[outcome] for outcome in _OUTCOMES}
         if oversized := sum(runner.dataflow.count_oversized() for runner in self.runners):
             counts["oversized"] = oversized
         offsets = self._marks.list_unpublished_offsets(self.runners)

@@ -14,16 +14,18 @@ from fluvial.base.transport.offsets import PartitionId
 from fluvial.errors import CheckpointError, CorruptRecordBatchError
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.plan.views.step import ViewStep
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
+from fluvial.stream_apps.views.messages.marks import refresh_mark
 from fluvial.stream_apps.views.runtime.progress import list_positions, list_progress
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.scheduling.broker_clock import CLOCK_SKEW_SECONDS, BrokerClock
+from fluvial.stream_apps.views.scheduling.cache_tasks import CacheTasks
 from fluvial.stream_apps.views.scheduling.copier_watch import POLL_SECONDS, CopierWatch, list_clock_sources
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.open_transactions import OpenTransactions
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer, collect_generations
 from fluvial.stream_apps.views.scheduling.rounds import Round
+from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.worker.app import Worker
 from fluvial.stream_apps.worker.batches.fetch_sizes import FETCH_BYTES
 from fluvial.stream_apps.worker.extensions import PublisherLimits, WorkerExtension
@@ -52,7 +54,7 @@ _UNKNOWN_COPIER = "views with now() wait until the progress of the copier is kno
 
 
 class ViewTasks(WorkerExtension):
-    """Writes the marks and barriers of views, and reports their positions. It does nothing without views and tables."""
+    """Writes the marks and barriers of views, and reports their positions."""
 
     def __init__(self, worker: Worker) -> None:
         self._context = context = worker.context
@@ -70,19 +72,15 @@ class ViewTasks(WorkerExtension):
         self._is_round_overdue = False
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
         self._positions: dict[TP, ConfirmedPositions] = {}
-        self._cache_tasks = None
         worker.checkpoints.store.segments.keep = self._keep_segment
-        if any(plan.erasing_steps for plan in context.plans.values()):  # `fluvial apply` may add the first view
-            from fluvial.stream_apps.views.scheduling.cache_tasks import CacheTasks  # loads DuckDB and Arrow
-
-            context.tasks.repeat("marks", BUSY_FLUSH_SECONDS, self._write_marks, _NO_MARKS)
-            context.tasks.repeat("transactions", BUSY_FLUSH_SECONDS, self._mark_in_advance, _LATE_COMMITS)
-            context.tasks.repeat(_COPIER_TASK, POLL_SECONDS, self._poll_copiers, _UNKNOWN_COPIER)
-            self._cache_tasks = CacheTasks(worker)
-            worker.app.standby_hint = "raise worker.parallelism and run `fluvial apply`"
-            worker.app.early_commit.burst = VIEW_COMMIT_BURST
-            worker.app.describe_commit = self._describe_commit
-            worker.app.find_horizon = self._find_horizon
+        context.tasks.repeat("marks", BUSY_FLUSH_SECONDS, self._write_marks, _NO_MARKS)
+        context.tasks.repeat("transactions", BUSY_FLUSH_SECONDS, self._mark_in_advance, _LATE_COMMITS)
+        context.tasks.repeat(_COPIER_TASK, POLL_SECONDS, self._poll_copiers, _UNKNOWN_COPIER)
+        self._cache_tasks = CacheTasks(worker)
+        worker.app.standby_hint = "raise worker.parallelism and run `fluvial apply`"
+        worker.app.early_commit.burst = VIEW_COMMIT_BURST
+        worker.app.describe_commit = self._describe_commit
+        worker.app.find_horizon = self._find_horizon
 
     async def on_assigned(self) -> None:
         self._positions = {}
@@ -90,17 +88,15 @@ class ViewTasks(WorkerExtension):
             self._open_positions(state)
             if state.stage.plan.views:
                 self._context.start_visit(state, self._note_positions_between_batches)
-        if self._cache_tasks is not None:
-            await self._cache_tasks.on_assigned()
+        await self._cache_tasks.on_assigned()
 
     async def before_batch(self, stage: PartitionStage) -> None:
-        if self._cache_tasks is not None and (stage.plan.views or stage.plan.tables):
-            await self._cache_tasks.wait_for_room()
+        await self._cache_tasks.wait_for_room()
 
     def choose_delay(self, stage: PartitionStage, batch: FetchedBatch) -> float:
         plan = stage.plan
         is_shuffled = plan.views and not plan.tables
-        if self._cache_tasks is None or is_shuffled or batch.next_offset < batch.log_end:
+        if is_shuffled or batch.next_offset < batch.log_end:
             return 0.0
         try:
             records = batch.keep_columns()
@@ -113,8 +109,7 @@ class ViewTasks(WorkerExtension):
         may_have_mark = (records.value.length < 0).any()
         if may_have_mark:
             return 0.0
-        has_pipelines = len(plan.steps) > len(plan.views) + len(plan.tables)
-        if not plan.views or has_pipelines:
+        if not plan.views:
             return BATCH_DELAY_SECONDS
         if not all(progress.is_dirty for progress in list_progress([stage])):  # it may get no mark
             return 0.0
@@ -122,8 +117,7 @@ class ViewTasks(WorkerExtension):
 
     def on_batch(self, state: PartitionState) -> None:
         self._note_positions(state)
-        if self._cache_tasks is not None:
-            self._cache_tasks.on_batch()
+        self._cache_tasks.on_batch()
         if _has_live_dirty_views(state.stage):
             self._early_flush.fire()
         elif state.stage.plan.views and not state.stage.is_backlog and self._context.is_live:
@@ -159,11 +153,9 @@ class ViewTasks(WorkerExtension):
         return max((operator.table.history.horizon_ms for operator in tables), default=0)
 
     def collect_metrics(self) -> Iterable[MetricFamily]:
-        return () if self._cache_tasks is None else self._cache_tasks.collect_metrics()
+        return self._cache_tasks.collect_metrics()
 
     def adjust_publisher(self, limits: PublisherLimits) -> PublisherLimits:
-        if self._cache_tasks is None:
-            return limits
         max_in_flight = RECORDS_IN_FLIGHT_PER_PARTITION * max(self._context.factory.partitions.values())
         linger_ms = BOUNDED_LINGER_MS if self._has_views and not self._context.is_live else limits.linger_ms
         return PublisherLimits(linger_ms, min(limits.max_in_flight, max_in_flight))
@@ -171,7 +163,7 @@ class ViewTasks(WorkerExtension):
     def choose_fetch_options(self) -> FetchOptions | None:
         if self._has_views and not self._context.is_live:  # nothing else happens while their marks are on their way
             return FetchOptions(FETCH_BYTES, min_bytes=1, wait_ms=BACKLOG_WAIT_MS, longest_wait_ms=BACKLOG_WAIT_MS)
-        return None if self._cache_tasks is None else FetchOptions.for_bursts(FETCH_BYTES, FETCH_WAIT_MS)
+        return FetchOptions.for_bursts(FETCH_BYTES, FETCH_WAIT_MS)
 
     async def mark_dirty_views(self) -> bool:
         """Write a mark into each partition that has dirty rows of a view; return whether there was any."""
@@ -182,7 +174,7 @@ class ViewTasks(WorkerExtension):
 
     async def _mark_partition(self, state: PartitionState) -> bool:
         # The ledger decides, not the output: the timer may have written the mark a moment ago.
-        ledger = await self._flusher.flush_at_end(state, ViewStep)
+        ledger = await self._flusher.flush_at_end(state)
         return any(ledger.get(view.name, {}).get("holds_rows") for view in state.stage.plan.views)
 
     async def _flush_early(self) -> None:
@@ -212,7 +204,7 @@ class ViewTasks(WorkerExtension):
         for state in context.list_states():
             unmarked = (progress for progress in list_progress([state.stage]) if progress.needs_mark)
             if state not in self._visits and any(starts_round or progress.has_barriers for progress in unmarked):
-                flush = partial(self._flusher.flush_if_due, kind=ViewStep, starts_epochs=starts_round)
+                flush = partial(self._flusher.flush_if_due, starts_epochs=starts_round)
                 self._visits[state] = context.start_visit(state, flush)
 
     def write_barriers(self) -> None:
@@ -221,8 +213,6 @@ class ViewTasks(WorkerExtension):
             self._context.start_visit(self._context.list_states()[0], lambda _: self._publish(barriers))
 
     def _keep_segment(self, file: StoredFile) -> Immutable:
-        from fluvial.stream_apps.views.storage.segments import cache_segment  # loads DuckDB and Arrow
-
         if self._context.app.should_stop:
             raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
         return cache_segment(self._context.factory.settings, file)
@@ -281,8 +271,6 @@ class ViewTasks(WorkerExtension):
 
     def _list_local_marks(self, places: Collection[PartitionId]) -> Iterator[EncodedRecords]:
         """Yield the refresh marks for the views without barriers. In a task topic, no transaction hides their marks."""
-        from fluvial.stream_apps.views.messages.marks import refresh_mark  # loads Arrow
-
         for stage in self._context.stages.values():
             plan = stage.plan
             local_views = [progress for progress in list_progress([stage]) if not progress.has_barriers]

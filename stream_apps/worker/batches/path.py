@@ -16,7 +16,7 @@ from faust.types import TP
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.traces import Tracer, TraceSpan
 from fluvial.base.formats.avro.schema import RegistryUnavailableError
-from fluvial.base.formats.columnar.records import Longs, RecordColumns
+from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.base.transport.dead_letter_limit import CheckedRecords, SuspectBatchError
 from fluvial.base.transport.erased import ErasedOffsets, without_erased
 from fluvial.base.transport.fetch import FetchedBatch
@@ -45,17 +45,15 @@ StageMethod = Callable[[PartitionStage, RecordColumns, int], StageOutput]
 REGISTRY_RETRY_SECONDS = 5.0
 # A batch is long after this share of `worker.stall_seconds`. Short ones must not hide that another partition is stalled.
 LONG_BATCH_SHARE = 0.1
-# A batch whose records have arrived over more than this time shows that the worker is behind, for twice as long.
-BEHIND_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class BatchOutput:
-    """The output of a batch, its span if it is traced, and whether it has final rows."""
+    """The output of a batch, and its span if it is traced. The records name ``origin`` as the span that has caused them."""
 
     records: list[EncodedColumns | EncodedRecords]
     span: TraceSpan | None = None
-    has_final_rows: bool = False
+    origin: TraceSpan | None = None
 
     def done(self, error: BaseException | None = None) -> None:
         """End the span."""
@@ -77,7 +75,7 @@ class BatchPath:
         self._context = context
         self._erased = erased
         self._traces = traces
-        self._behind_until = 0.0
+        self._unpublished_spans: dict[TP, TraceSpan] = {}
         self._deployment = context.factory.deployment
         self._outdated_writers = writers
         self.writers = writers
@@ -139,11 +137,15 @@ class BatchPath:
             raise
         if len(records):
             self._context.metrics.batch(stage, out, time.perf_counter() - since)
-            if records.timestamp[-1] - records.timestamp[0] > 1000 * BEHIND_SECONDS:
-                self._behind_until = self._context.clients.clock() + 2 * BEHIND_SECONDS
             if batch.next_offset >= stage.live_offset:
                 self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
-        return BatchOutput(output, span, _has_final_rows(out))
+        return BatchOutput(output, span, self._choose_origin(TP(batch.topic, batch.partition), span, out))
+
+    def _choose_origin(self, tp: TP, span: TraceSpan | None, output: StageOutput) -> TraceSpan | None:
+        """Rows follow at a mark, which has no trace. So they continue that of the last traced batch before them."""
+        if span is not None:
+            self._unpublished_spans[tp] = span
+        return self._unpublished_spans.pop(tp, None) if output.changes else None
 
     def _choose_fetch_size(self, batch: FetchedBatch, records: RecordColumns) -> None:
         wide_partitions = self._context.app.wide_partitions
@@ -156,7 +158,7 @@ class BatchPath:
         factory = self._context.factory
         # An outdated stage may be of the division that the seal has ended.
         lifted_seal = stage.rebuilds.deployment.lifted_seal
-        if stage.plan.erasing_steps and (seal := find_seal(records, factory.settings.group, lifted_seal)):
+        if seal := find_seal(records, factory.settings.group, lifted_seal):
             raise SealedError(records, seal)
 
     def parse(self, batch: FetchedBatch) -> RecordColumns:
@@ -167,15 +169,12 @@ class BatchPath:
         """Return the output of a stage as records, with the schemas of its revision."""
         is_current = stage.rebuilds.deployment is self._deployment
         writers = self.writers if is_current else self._outdated_writers
-        return encode_output(output, stage.plan, writers, self._context.partitions)
+        return encode_output(output, stage.plan, writers)
 
-    async def publish(self, batch: FetchedBatch, output: BatchOutput) -> list[Delivery]:
-        """Give the output of a batch to the publisher. Final rows first wait for a check of the topics."""
-        guard = self._context.guard
-        if output.has_final_rows and guard is not None and not guard.covers(batch):
-            await guard.confirm(batch)
+    async def publish(self, output: BatchOutput) -> list[Delivery]:
+        """Give the output of a batch to the publisher."""
         failpoints.hit("worker.between-fold-and-publish")
-        return await self.publishers.publish(output.records, output.span)
+        return await self.publishers.publish(output.records, output.origin)
 
     async def acknowledge(self, batch: FetchedBatch, output: BatchOutput, deliveries: list[Delivery]) -> None:
         """Acknowledge a batch once Kafka has all of its output. Meanwhile, the next batches are processed."""
@@ -192,7 +191,6 @@ class BatchPath:
 
     def announce_batch(self, state: PartitionState) -> None:
         """Tell the extensions that a partition has processed a batch."""
-        self._context.wake_extensions(state.stage)
         for extension in self._context.extensions:
             extension.on_batch(state)
 
@@ -201,11 +199,6 @@ class BatchPath:
         self._outdated_writers = self.writers  # first, because threads encode meanwhile
         self._deployment = self._context.factory.deployment
         self.writers = writers
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether records have recently waited for the worker, even if too few for a backlog."""
-        return self._context.clients.clock() < self._behind_until
 
     @contextmanager
     def watching(self, stage: PartitionStage, note_progress: Callable[[], None] | None = None) -> Iterator[None]:
@@ -229,7 +222,3 @@ class BatchPath:
         group = self._context.factory.settings.group
         parents = traceparents(records)
         return self._traces.processing(group, batch.topic, batch.partition, len(records), batch.first_offset, parents)
-
-
-def _has_final_rows(output: StageOutput) -> bool:
-    return any(isinstance(final := columns["final"], Longs) and final.values.any() for _, columns in output.rows)

@@ -118,7 +118,7 @@ class BatchScheduler:
                     self._admission.release(batch)
                     self._pause(state, batch, error)
                     return
-                deliveries = await self._path.publish(batch, output)
+                deliveries = await self._path.publish(output)
                 await self._isolation.after_batch(state)
                 start_task(self._finish(batch, output, deliveries), state.unfinished)
                 self._path.announce_batch(state)

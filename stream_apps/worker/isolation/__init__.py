@@ -3,7 +3,7 @@
     stopwatch    measures the refreshes of views, and interrupts one that takes too long
     slowness     decides which views are slow
     suspended    the snapshot that takes the place of such a view in its stage
-    catch_up     reads the records that the consumer has passed, also for tables and pipelines
+    catch_up     reads the records that the consumer has passed, also for tables
     lane         runs suspended views in another thread, until they can return
     supervisor   suspends views, and starts and ends the lanes of a worker
 

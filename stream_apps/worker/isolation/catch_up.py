@@ -1,4 +1,4 @@
-"""The records for views and pipelines that are behind, while the worker's consumer stays with the live ones.
+"""The records for tables and views that are behind, while the worker's consumer stays with the live ones.
 
 In a live worker, a view that is behind its table runs in a lane. That takes `RecentBatches`, or else calls `read_batch`.
 
@@ -86,10 +86,10 @@ class CatchUpReader(AbstractAsyncContextManager["CatchUpReader"]):
             except MissingOffsetsError as e:
                 await asyncio.shield(self._app.fail_stop(e))
             except TransportError as e:
-                log.warning("new pipelines cannot catch up: %s; retrying in %.0f s", e, RETRY_SECONDS)
+                log.warning("new views cannot catch up: %s; retrying in %.0f s", e, RETRY_SECONDS)
                 self._pause_only(set())
                 await asyncio.sleep(RETRY_SECONDS)
-            except Exception as e:  # noqa: BLE001 — after any other error, the pipelines would stay behind silently
+            except Exception as e:  # noqa: BLE001 — after any other error, the views would stay behind silently
                 await asyncio.shield(self._app.fail_stop(e))  # stopping the app cancels this task
 
     async def _seek(self, reader: LogReader, stages: Mapping[TP, PartitionStage]) -> None:
@@ -105,19 +105,13 @@ class CatchUpReader(AbstractAsyncContextManager["CatchUpReader"]):
         least_distances = {tp: _measure_distance(stage) for tp, stage in stages.items()}
         while self._app.failure is None:
             for tp in [tp for tp, stage in stages.items() if not stage.is_catching_up]:
-                log.info("%s[%d]: all pipelines have caught up", *tp)
+                log.info("%s[%d]: all views have caught up", *tp)
                 reader.stop(tp)
                 del stages[tp]
-            waiting = {tp for extension in self._context.extensions for tp in extension.waiting_in_catch_up}
-            readable = stages.keys() - waiting
-            self._pause_only(self._paused & readable)
+            self._pause_only(self._paused & stages.keys())
             if not stages:
                 return
-            if not readable:
-                await asyncio.sleep(WAITING_SECONDS)
-                continue
-            seconds = POLL_SECONDS if len(readable) == len(stages) else WAITING_SECONDS
-            for batch in await reader.fetch(seconds, readable):
+            for batch in await reader.fetch(POLL_SECONDS, set(stages)):
                 tp = TP(batch.topic, batch.partition)
                 if tp not in stages:  # fetched before its partition had caught up
                     continue

@@ -1,1 +1,1 @@
-"""The protocol between a stage and its operators, which `views` and `pipelines` implement."""
+"""The protocol between a stage and its operators, which `views` implements."""

@@ -1,25 +1,24 @@
-"""Why dirty rows are flushed. A row is *dirty* while the state has a change that is not published yet."""
+"""Requests to flush a view. A view is *dirty* while its state has a change that is not published yet.
+
+A flush publishes no rows itself. It writes a mark into the log, and the rows follow when that is read.
+"""
 
 from dataclasses import dataclass
 from enum import Enum, auto
 
 
 class FlushReason(Enum):
-    """What asks for the dirty rows, and so which of them are due."""
+    """What asks for the flush, and so which marks are due."""
 
-    #: At least once a second in a live worker: the rows that have been dirty for as long as their declaration allows.
+    #: At least once a second in a live worker: those of the views that have rested since their last refresh.
     TIMER = auto()
-    #: No further records are waiting: the rows that were left dirty because later records would have replaced them.
-    END_OF_BACKLOG = auto()
-    #: A bounded run ends: all rows.
+    #: A bounded run ends: those of all dirty views.
     END_OF_RUN = auto()
-    #: A repair has ended: the final rows that it was expected to replace, and has not.
-    END_OF_REPAIR = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class Flush:
-    """A request to publish dirty rows. ``now`` is a monotonic time in seconds, which only `FlushReason.TIMER` needs."""
+    """A request for the marks that are due. ``now`` is a monotonic time in seconds, which only `FlushReason.TIMER` needs."""
 
     reason: FlushReason
     now: float = 0.0
@@ -27,11 +26,3 @@ class Flush:
     measures_costs: bool = True
     #: If not, views only continue the work that they have begun.
     starts_epochs: bool = True
-
-
-@dataclass(frozen=True, slots=True)
-class Destination:
-    """A table or rollup that gets the rows of all dirty keys together: at once after a pause, and then once per interval."""
-
-    name: str
-    interval_seconds: float

@@ -8,9 +8,8 @@ A stage calls the methods of each operator in this order::
     flush        between batches                                    ├ any number of times
     state        between batches, for a checkpoint                  ┘
 
-Calls come from the worker's threads, apart from flushes without `Step.flushes_rows`, and never two at a time.
-They may use the processor for as long
-as a batch needs, but must not wait for a server: a rebalance waits for them. An exception stops the worker, and the partition
+Calls come from the worker's threads, apart from flushes, and never two at a time. They may use the processor for as long as a
+batch needs, but must not wait for a server: a rebalance waits for them. An exception stops the worker, and the partition
 continues from its checkpoint. There is no call at the end, because a process can be killed at any time.
 
 **State and output must be a function of the log up to an offset.** Clocks and the boundaries of batches may decide when a row
@@ -21,20 +20,19 @@ workers may briefly run the same partition.
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
 from numpy.typing import NDArray
 
 from fluvial.base.diagnostics.metrics import MetricSpec
 from fluvial.base.formats.avro.encoder import Encoder
-from fluvial.base.formats.columnar.records import I64, Column, Mask, RecordColumns, Spans
+from fluvial.base.formats.columnar.records import I64, Column, RecordColumns, Spans
 from fluvial.base.transport.dead_letters import DeadLetter
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.plan.digests import Fingerprint
-from fluvial.stream_apps.plan.outlines import PipelineOutline, RekeyOutline
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.operators.batch import StageBatch
 from fluvial.stream_apps.worker.operators.flush import Flush
@@ -42,34 +40,6 @@ from fluvial.stream_apps.worker.usage import PartitionUsage
 from fluvial.stream_apps.worker.validation import Rejection
 
 Arrays = Mapping[str, NDArray[Any]]
-
-
-@dataclass(frozen=True, slots=True)
-class Copies:
-    """Records for a rekeyed topic.
-
-    Attributes:
-        rekey: the declaration of the topic.
-        partition: the upstream partition.
-        generation: that of the worker.
-        columns: the records; empty if there are none. Fields without a column are null.
-        watermark: the time (epoch ms) to announce to every partition of the topic after the records, if there is one.
-    """
-
-    rekey: RekeyOutline
-    partition: int
-    generation: int
-    columns: Mapping[str, Column]
-    watermark: int | None
-
-
-@dataclass(frozen=True, slots=True)
-class TopicColumns:
-    """Records for one of the `Step.output_topics`: their record keys, and a column for each field of its schema."""
-
-    topic: str
-    keys: Spans
-    columns: Mapping[str, Column]
 
 
 class CollectedRecords(ABC):
@@ -113,15 +83,10 @@ class ResultChanges(ABC):
 class StageOutput:
     """The output of a batch. Publish all of it before acknowledging the batch or writing a checkpoint that covers it."""
 
-    rows: list[tuple[PipelineOutline, dict[str, Column]]] = field(default_factory=list)
-    late: list[tuple[Spans, dict[str, Column]]] = field(default_factory=list)
     dead: list[DeadLetter] = field(default_factory=list)
-    rekeyed: list[Copies] = field(default_factory=list)
     alerts: list[Mapping[str, Column]] = field(default_factory=list)
     records: int = 0
-    # Rows to delete, as `encoding.encode_deletions` takes them.
-    deleted: list[tuple[PipelineOutline, dict[str, Column]]] = field(default_factory=list)
-    # Records for any output topic, encoded with that topic's schema. A new operator usually needs only these.
+    # Records to which several views add, such as those of the shuffle topic.
     plain: list[CollectedRecords] = field(default_factory=list)
     changes: list[ResultChanges] = field(default_factory=list)
     # Increments of counters: the metric, its label values and the amount.
@@ -136,33 +101,16 @@ def ignore_progress() -> None:
     """Do nothing: outside a worker, nobody watches a stage."""
 
 
-class HeadRows(Protocol):
-    """What an operator has made of a batch. Only its followers know the rest of it."""
-
-    @property
-    def columns(self) -> Mapping[str, Column]:
-        """The rows."""
-
-
-class EngineTables(Protocol):
-    """The tables that the engine of pipelines has loaded for all its operators in a worker."""
-
-    @property
-    def tables(self) -> Mapping[str, object]:
-        """The tables by name."""
-
-
 @dataclass(slots=True)
 class Flow:
-    """A batch on its way through the operators of one branch.
+    """A batch on its way through the operator of one branch.
 
     Attributes:
         records: the fetched records.
         batch: the valid ones among them that the branch has not processed yet.
         log_end: the end of the partition when they were fetched.
-        output: what the operators publish.
-        aggregated: what the pipeline's windows have made of the batch, for the operators after them.
-        rejections: the events that are invalid for the pipeline.
+        output: what the operator publishes.
+        rejections: the events that are invalid for the operator.
         report_progress: call it between the parts of a long batch, or the worker counts as stalled. It raises an exception if
             the worker has dropped the partition meanwhile.
         computed: what the `Step.graph` has made of the batch for this branch.
@@ -173,7 +121,6 @@ class Flow:
     batch: StageBatch
     log_end: int
     output: StageOutput
-    aggregated: HeadRows | None = None
     rejections: list[Rejection] = field(default_factory=list)
     report_progress: Callable[[], None] = ignore_progress
     computed: Any = None
@@ -192,13 +139,10 @@ class OperatorContext:
     Attributes:
         plan: that of the topic.
         partition: the partition of the topic.
-        generation: that of the step's owner; with the offset, it is the version of a row.
-        upstream_partitions: how many partitions write to the topic, if workers do; otherwise 0.
+        generation: that of the step; with the offset, it is the version of a row.
         deployment: the recorded rebuilds.
-        lookups: the lookup tables that the worker has loaded.
         partitions: the number of partitions of the topics that workers read.
         settings: those of the worker.
-        head: for a follower, the operator whose rows it reads.
         usage: where views note what they cost.
         predecessor: during a reload, the operator whose state it is about to get. That one never runs again.
     """
@@ -206,12 +150,9 @@ class OperatorContext:
     plan: TopicPlan
     partition: int
     generation: int
-    upstream_partitions: int
     deployment: DeploymentRecord
-    lookups: EngineTables | None
     partitions: Mapping[str, int]
     settings: WorkerSettings
-    head: "Operator | None" = None
     usage: PartitionUsage = field(default_factory=PartitionUsage)
     predecessor: "Operator | None" = None
 
@@ -249,7 +190,7 @@ class Operator(ABC):
 
         The batch has each valid record once, in the order of offsets; it may be empty. An event that was sent twice is two
         records. Only those whose ``kind`` is `batch.EVENT` have values in ``events``, the others
-        are ticks or filtered. Other operators get the same arrays, so do not change them. Report events that are invalid for
+        are marks or erased. Other operators get the same arrays, so do not change them. Report events that are invalid for
         this operator in ``flow.rejections``: they become dead letters.
         """
 
@@ -262,15 +203,8 @@ class Operator(ABC):
         """Note that it never gets the next offsets: Kafka has deleted them, and the user has accepted that."""
         return
 
-    def split(self, flow: Flow) -> Iterator[Flow]:
-        """Yield the parts in which this operator and its followers process a batch, if something must happen at an offset."""
-        yield flow
-
     def flush(self, request: Flush, output: StageOutput) -> None:
-        """Add the dirty rows that are due to ``output``. They count as published from now on.
-
-        A checkpoint can be written while rows are dirty, so `restore` must find them dirty again.
-        """
+        """Add the marks that are due to ``output``. It runs in the event loop, so it must take hardly any time."""
         return
 
     def state(self, buffer: SnapshotBuffer) -> State:
@@ -303,59 +237,14 @@ class Operator(ABC):
     def ledger(self) -> dict[str, int] | None:
         """Return how many valid records had each outcome; None for no line in the ledger.
 
-        Each counts once, as ``ticks``, ``aggregated``, ``duplicates``, ``late`` or ``filtered``. The counts belong to the state.
+        Each counts once, as ``ticks``, ``aggregated``, ``duplicates`` or ``filtered``. The counts belong to the state.
         """
         return None
-
-    def count_corrections(self) -> dict[str, int] | None:
-        """Return further counts for the ledger, if it corrects published rows outside `process`; otherwise None."""
-        return None
-
-    def count_open_requests(self) -> int:
-        """Return for how many keys a follower waits for an answer from a background task."""
-        return 0
-
-    @property
-    def awaits_log_end(self) -> bool:
-        """Whether it needs `note_log_end` after `restore`."""
-        return False
-
-    def note_log_end(self, offset: int) -> None:
-        """Take an offset that no worker has processed yet. A checkpoint follows at once."""
-        return
 
     def list_counters(self) -> list[tuple[MetricSpec, tuple[str, ...]]]:
         """Return the metrics and label values of its `StageOutput.counts`, so that these start at 0."""
         return []
 
     def gauges(self) -> Mapping[MetricSpec, float]:
-        """Return the values of metrics whose only label is the step's owner. Those of all partitions are added."""
+        """Return the values of metrics whose only label is the step's name. Those of all partitions are added."""
         return {}
-
-    @property
-    def newest_ms(self) -> int | None:
-        """The event time (epoch ms) that it has reached, if it keeps one."""
-        return None
-
-    def repeat(self, name: str) -> "Operator":
-        """Return an operator that computes the same rows from the start of the log without publishing them.
-
-        Only operators with followers need this; see `Follower.start_after`.
-        """
-        raise NotImplementedError(f"{self.name} cannot have followers")
-
-
-class Follower(Operator):
-    """An operator that reads the rows of another one, its head, from ``flow.aggregated``."""
-
-    @abstractmethod
-    def watches(self, key_ids: I64) -> Mask:
-        """Return for the final rows of which keys it waits. Workers close the windows of those that fall silent."""
-
-    @abstractmethod
-    def start_after(self, windows_state: Arrays) -> bool:
-        """Try to start without a state of its own, after the head was restored; False if it needs all the head's rows.
-
-        Raises:
-            CheckpointError: it can neither start here nor catch up.
-        """

@@ -22,7 +22,7 @@ from fluvial.errors import (
     StorageUnavailableError,
     UnknownFormatError,
 )
-from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.removal import SWEEP_SECONDS
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, CheckpointStore, contested_error
 from fluvial.stream_apps.worker.context import WorkerContext
@@ -187,7 +187,7 @@ class CheckpointWriter:
         if state not in self.context.list_states():  # it has moved to another worker meanwhile
             return
         async with state.checkpointing:
-            has_changed = state.stage.next_offset != state.checkpointed or state.has_new_repairs
+            has_changed = state.stage.next_offset != state.checkpointed
             # While a branch is behind or paused, the others advance without a change of that offset.
             is_uneven = state.stage.next_offset < state.stage.live_offset
             place = self.id_of(state.tp)
@@ -199,16 +199,13 @@ class CheckpointWriter:
             async with state.lock:
                 if state.broken:
                     return
-                state.has_new_repairs = False
                 covers = state.stage.next_offset
-                erasures = sum(operator.erasures for branch in state.stage.branches for operator in branch.operators)
+                erasures = sum(branch.head.erasures for branch in state.stage.branches)
                 since = time.perf_counter()
                 snapshot, more = await asyncio.to_thread(self._timed, state.stage.state, buffer)
                 snapshot["topic_id"] = state.topic_id
                 snapshot["partitions"] = self.context.partitions[state.stage.plan.topic]
-                snapshot[NEWEST_MS] = state.stage.newest_ms
-                if state.stage.plan.erasing_steps:
-                    snapshot[SEAL] = state.seal
+                snapshot[SEAL] = state.seal
                 if state.stage.usage.meters and self.context.clients.measures_costs:
                     snapshot[USAGE] = state.stage.usage.report()
                 stalled = time.perf_counter() - since

@@ -1,4 +1,4 @@
-"""Writes a checkpoint of each new pipeline and view before its first rows.
+"""Writes a checkpoint of each new view before its first rows.
 
 Only checkpoints say which declaration has written the rows of a table. Without one, `fluvial plan` must propose a rebuild.
 """
@@ -17,13 +17,13 @@ log = logging.getLogger(__name__)
 
 
 def list_new_steps(stage: PartitionStage, snapshot: Mapping[str, Any] | None) -> frozenset[str]:
-    """Return the pipelines and views that begin in a restored stage without `fluvial apply`, which would have recorded them."""
+    """Return the views that begin in a restored stage without `fluvial apply`, which would have recorded them."""
     known_names = {*(snapshot["components"] if snapshot else ()), *(table.name for table in stage.plan.tables)}
     rebuilds = stage.rebuilds.deployment.rebuilds
     return frozenset(
         branch.step.name
         for branch in stage.branches
-        if branch.head.name not in known_names and branch.step.owner not in rebuilds
+        if branch.head.name not in known_names and branch.step.name not in rebuilds
     )
 
 

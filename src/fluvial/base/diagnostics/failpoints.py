@@ -22,9 +22,6 @@ NAMES = frozenset(
     {
         "worker.between-fold-and-publish",  # the state is ahead of the published results
         "worker.between-publish-and-ack",  # Kafka has the results, the source offset is not committed
-        "worker.between-alert-evaluation-and-answer",  # corrected alerts are computed, but not in the log
-        "worker.between-repair-and-settle",  # Kafka has the corrected rows, their late events are still pending
-        "worker.after-lookup-mark",  # a partition has the mark of new versions, others may lack it
         "checkpoint.amid-chunks",  # some chunks are sent, and may be in Kafka
         "checkpoint.between-chunks-and-manifest",  # all chunks are in Kafka, no manifest refers to them
         "checkpoint.between-manifest-and-clean-up",  # the new checkpoint is valid, the old chunks still exist
@@ -40,8 +37,8 @@ NAMES = frozenset(
         "apply.amid-new-copy",  # the former copy of an external topic is deleted, the new one is incomplete
         "restore.amid-rows",  # views that continue a snapshot have only some of their rows
         "apply.amid-refill",  # a table that Cassandra has lost has some of its rows again
-        "apply.after-alterations",  # tables and topics are altered, services leave the pipelines out
-        "apply.after-seed",  # the state after a part of the archive is stored, services leave the pipelines out
+        "apply.after-alterations",  # tables and topics are altered, services leave the views out
+        "apply.after-seed",  # the state after a part of the archive is stored, services leave the views out
         "apply.after-start",  # the workers may rebuild, the old rows are still there
         "apply.amid-differences",  # an edited view has replaced its former version, but only some of its rows
         "apply.after-resolutions",  # Kafka has the resolutions of a removed rule's alerts, the table does not

@@ -66,10 +66,10 @@ def _metric(
 
 
 # fmt: off
-ALL_SERVICES = "worker sink ticker copier gateway feed replay api webhook"
+ALL_SERVICES = "worker sink copier gateway feed replay api webhook"
 GROUP_MEMBERS = "worker sink"
 # Services with metrics at `watch.port`; the others have their own addresses.
-MONITORED_SERVICES = "worker sink ticker copier feed replay webhook"
+MONITORED_SERVICES = "worker sink copier feed replay webhook"
 
 BUILD = _metric("fluvial_build_info", "gauge", "", ALL_SERVICES, "Always 1; the labels contain the service and its version.", "service version")
 READY = _metric("fluvial_ready", "gauge", "", ALL_SERVICES, "1 while /readyz returns 200, else 0.", "service")
@@ -83,23 +83,14 @@ REBALANCES = _metric("fluvial_rebalances_total", "counter", "", GROUP_MEMBERS, "
 PAUSED_INPUT = _metric("fluvial_paused_input_partitions", "gauge", "partitions", f"{GROUP_MEMBERS} copier", "Partitions that this process has paused, because too many of their records are bad. The topic is that of their dead letters. Only reported if there are any.", "group topic")
 TASK_FAILING = _metric("fluvial_task_failing_seconds", "gauge", "seconds", GROUP_MEMBERS, "How long a background task has been failing, for a view or topic or, without a subject, entirely. Only reported while it does.", "group task subject")
 
-WATERMARK = _metric("fluvial_watermark_seconds", "gauge", "seconds", "worker api", "Watermark of the partition, from its events and ticks; seconds since the epoch.", "topic partition")
-EVENT_TIME_LAG = _metric("fluvial_event_time_lag_seconds", "gauge", "seconds", "worker api", "How far the slowest partition's watermark is behind the clock: the maximum, never a mean.", "topic")
-
-RECORDS = _metric("fluvial_worker_records_total", "counter", "records", "worker", "Processed records: events, ticks and invalid ones. Records that are read again after a restart count again.", "topic")
-EVENTS = _metric("fluvial_worker_events_total", "counter", "records", "worker", "Records by their outcome in a pipeline: aggregated, duplicate, late, dead_lettered, filtered, tick.", "topic pipeline fate")
-LEDGER_DIFFERENCE = _metric("fluvial_ledger_difference", "gauge", "records", "worker api", "Records minus ticks, aggregated, duplicate, late, dead-lettered and filtered ones, since the start of the log; anything but 0 is a bug in fluvial.", "topic pipeline")
-SPLIT_KEYS = _metric("fluvial_worker_split_keys", "gauge", "", "worker", "Keys with events in several partitions, whose rows may be incomplete until a replay corrects them. Only reported if there are any, by workers that have misplaced events.", "topic pipeline")
+RECORDS = _metric("fluvial_worker_records_total", "counter", "records", "worker", "Processed records: events, marks and invalid ones. Records that are read again after a restart count again.", "topic")
+EVENTS = _metric("fluvial_worker_events_total", "counter", "records", "worker", "Records by their outcome in a view: aggregated, duplicate, dead_lettered, filtered, or tick for marks and other records without a value.", "topic view fate")
+LEDGER_DIFFERENCE = _metric("fluvial_ledger_difference", "gauge", "records", "worker api", "Records minus ticks, aggregated, duplicate, dead-lettered and filtered ones, since the start of the log; anything but 0 is a bug in fluvial.", "topic view")
 SKIPPED = _metric("fluvial_worker_offsets_skipped", "gauge", "records", "worker", "Offsets that were deleted before they were read, and that an operator chose to skip.", "topic")
-WORKER_ROWS = _metric("fluvial_worker_rows_total", "counter", "rows", "worker", "Result rows; emission is early, final, or corrected by a repair.", "pipeline emission")
-REPAIRS = _metric("fluvial_repair_events_total", "counter", "records", "worker", "Late events and corrections of upstream rows, by outcome: repaired, or unrepairable because the other events of their windows are gone.", "pipeline outcome")
-REPAIR_PENDING = _metric("fluvial_repair_pending_events", "gauge", "records", "worker", "Late events and corrections of upstream rows that are not in their rows yet.", "pipeline")
-OPEN_WINDOWS = _metric("fluvial_worker_open_windows", "gauge", "windows", "worker", "Open windows in this process.", "pipeline")
-JOIN_EVENTS = _metric("fluvial_join_waiting_events", "gauge", "records", "worker", "Events of both sides of a join that this process keeps in memory.", "pipeline")
 VIEW_CPU = _metric("fluvial_view_cpu_seconds_total", "counter", "seconds", "worker", "CPU time of a view in this process. Work that views share counts once.", "view")
 VIEW_CHANGES = _metric("fluvial_view_changes_total", "counter", "rows", "worker", "Rows that were added to a view or removed from it. An update counts as both.", "view change")
 VIEW_FAILURES = _metric("fluvial_view_failures_total", "counter", "rows", "worker", "Reports of rows and groups that a view leaves out, because an expression fails or the row is too large.", "view")
-LEFT_OUT = _metric("fluvial_worker_left_out_offsets", "gauge", "offsets", "worker", "Offsets by which a view or pipeline is behind that has a state, but does not run.", "pipeline")
+LEFT_OUT = _metric("fluvial_worker_left_out_offsets", "gauge", "offsets", "worker", "Offsets by which a view or table is behind that has a state, but does not run.", "view")
 VIEW_BYTES = _metric("fluvial_view_cache_bytes", "gauge", "bytes", "worker", "Uncompressed size of a view's state in the partitions of this process, whether it is cached or not.", "view")
 TABLE_BYTES = _metric("fluvial_table_bytes", "gauge", "bytes", "worker", "Uncompressed size of a table in the partitions of this process.", "table")
 ROUTER_LAG = _metric("fluvial_router_lag", "gauge", "records", "worker", "Offsets of a table's topic by which its router was behind in its last round. Only the worker with that router reports it.", "topic")
@@ -128,7 +119,7 @@ CHECKPOINT_AGE = _metric("fluvial_checkpoint_age_seconds", "gauge", "seconds", "
 SINK_RECORDS = _metric("fluvial_sink_records_total", "counter", "records", "sink", "Processed result records.", "topic")
 SINK_ROWS = _metric("fluvial_sink_rows_total", "counter", "rows", "sink", "Rows that Cassandra has acknowledged.")
 SINK_BULK_ROWS = _metric("fluvial_sink_bulk_loaded_rows_total", "counter", "rows", "sink", "Acknowledged rows that were streamed as SSTables instead of written with CQL.")
-SINK_NOT_WRITTEN = _metric("fluvial_sink_rows_not_written_total", "counter", "rows", "sink", "Skipped rows: expired (past the retention of their view or pipeline), superseded (a later row of the same window is in the same batch) or rejected (Cassandra rejects them; they are dead-lettered).", "reason")
+SINK_NOT_WRITTEN = _metric("fluvial_sink_rows_not_written_total", "counter", "rows", "sink", "Skipped rows: expired (past the retention of their view), superseded (a later version of the row is in the same batch) or rejected (Cassandra rejects them; they are dead-lettered).", "reason")
 SINK_SERIES_REJECTED = _metric("fluvial_sink_series_rejected_total", "counter", "rows", "sink", "Rows of the series catalogue that Cassandra rejects: `fluvial series` lacks these series, or shows too short a time range for them.")
 SINK_DEAD = _metric("fluvial_sink_dead_lettered_total", "counter", "records", "sink", "Dead-lettered records: not decodable as rows, or rejected by Cassandra.", "topic")
 SINK_BATCHES = _metric("fluvial_sink_batches_total", "counter", "", "sink", "Acknowledged Cassandra batches.")
@@ -140,11 +131,7 @@ SINK_LIMIT = _metric("fluvial_sink_in_flight_limit", "gauge", "batches", "sink",
 SINK_PAUSED = _metric("fluvial_sink_paused_seconds", "gauge", "seconds", "sink", "How long the sink has been paused because Cassandra is unavailable; 0 if it is not paused.")
 SINK_PAUSES = _metric("fluvial_sink_pauses_total", "counter", "", "sink", "Number of pauses.")
 SINK_LOSSES = _metric("fluvial_sink_incomplete_tables", "gauge", "tables", "sink", "Cassandra tables that lack rows because they or their result topics were lost, emptied or restored from a backup. Their log entries name the remedy.")
-END_TO_END = _metric("fluvial_end_to_end_seconds", "histogram", "seconds", "sink", "Delay from event time to Cassandra. For final rows: from window_end, the earliest time at which the window can be complete, until the row is acknowledged; this includes the allowed lateness. For raw readings: from event_time. Early rows are excluded, as their window has not ended. Rows of a backfill are as old as their events.", "table", SLOW_SECONDS)
 SINK_DELAY = _metric("fluvial_sink_delay_seconds", "histogram", "seconds", "sink", "Time from the Kafka timestamp of a result record until its row is acknowledged.", "table", SLOW_SECONDS)
-
-TICKS = _metric("fluvial_ticker_ticks_total", "counter", "", "ticker", "Published ticks.", "topic")
-TICK_TIME = _metric("fluvial_ticker_last_tick_seconds", "gauge", "seconds", "ticker", "Time of the latest tick; seconds since the epoch.")
 
 COPIER_EVENTS = _metric("fluvial_copier_events_total", "counter", "records", "copier", "Events that were committed to an event topic from its external source.", "topic")
 COPIER_DEAD_LETTERS = _metric("fluvial_copier_dead_letters_total", "counter", "records", "copier", "Records of the source that did not fit, and were committed as dead letters.", "topic")
@@ -187,8 +174,7 @@ SERVER_UP = _metric("fluvial_server_up", "gauge", "", "api", "1 if the server re
 UNDER_REPLICATED = _metric("fluvial_under_replicated_partitions", "gauge", "partitions", "api", "Partitions with fewer in-sync replicas than replicas.", "topic")
 SIDE_TOPIC_RECORDS = _metric("fluvial_set_aside_records", "gauge", "records", "api", "Records in the topics of late events and dead letters; kind is late or dead-letter.", "topic kind")
 
-ALERTS = _metric("fluvial_alerts_total", "counter", "", "worker", "Alerts on data that were raised, changed or resolved, by rule and by their new state: firing, resolved, withdrawn or suppressed.", "rule state")
-ALERT_CORRECTIONS = _metric("fluvial_alert_corrections_pending", "gauge", "", "worker", "Keys whose rows were corrected and whose alerts are not yet, counted for each rule.")
+ALERTS = _metric("fluvial_alerts_total", "counter", "", "worker", "Alerts on data that were raised or resolved, by rule and by their new state: firing, resolved or suppressed.", "rule state")
 WEBHOOK_SENT = _metric("fluvial_webhook_deliveries_total", "counter", "", "webhook", "Webhook requests by outcome: delivered, retried, given_up.", "outcome")
 WEBHOOK_WAITING = _metric("fluvial_webhook_waiting", "gauge", "", "webhook", "Alerts that are not delivered yet.")
 

@@ -14,7 +14,7 @@ MAX_OFFSET = (1 << OFFSET_BITS) - 1
 
 
 def version_of(generation: Any, offset: Any) -> Any:
-    """Return the versions of rows or joined events; for integers or arrays of int64."""
+    """Return the versions of rows; for integers or arrays of int64."""
     return generation << OFFSET_BITS | offset
 
 

@@ -3,8 +3,8 @@
     app = batch_app(
         "fluvial-worker", settings.kafka,
         topics=[BatchTopic("iot.readings", partitions=4)],
-        positions=engine.positions,     # the offset to resume each partition from: the checkpoints'
-        on_revoked=engine.hand_over,    # revoked partitions: write their checkpoints, then drop their state
+        positions=worker.positions,     # the offset to resume each partition from: the checkpoints'
+        on_revoked=worker.hand_over,    # revoked partitions: write their checkpoints, then drop their state
     )
 
     @app.agent(app.batch_topic("iot.readings"))

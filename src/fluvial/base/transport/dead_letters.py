@@ -20,7 +20,8 @@ ROW_TOO_LARGE = "RowTooLarge"
 RECEIVE_STAGE = "receive"
 # The error of an event whose identity its table has with other values.
 CONFLICT = "Conflict"
-_PIPELINES = re.compile(r" \(pipelines: ([\w:, ]+)\); kept in \S+$")
+# Letters of earlier releases have another word before the names.
+_READERS = re.compile(r" \(\w+s: ([\w:, ]+)\); kept in \S+$")
 
 # A dead letter has the unchanged record and a description of the error.
 WRAPPED_BYTES = 2 << 20
@@ -36,14 +37,14 @@ class DeadLetter:
     fields: dict[str, Any]
 
 
-def name_pipelines(message: str, pipelines: Sequence[str]) -> str:
-    """Return the error message of an event that is invalid for these pipelines, but not for every reader of its topic."""
-    return f"{message} (pipelines: {', '.join(pipelines)})"
+def name_readers(message: str, readers: Sequence[str]) -> str:
+    """Return the error message of an event that is invalid for these tables and views, but not for every reader of its topic."""
+    return f"{message} (pipelines: {', '.join(readers)})"
 
 
-def named_pipelines(error_message: str) -> list[str]:
-    """Return the pipelines that `name_pipelines` has put into the message of a dead letter; none if it concerns all."""
-    match = _PIPELINES.search(error_message)
+def list_named_readers(error_message: str) -> list[str]:
+    """Return the names that `name_readers` has put into the message of a dead letter; none if it concerns all."""
+    match = _READERS.search(error_message)
     return match[1].split(", ") if match else []
 
 
@@ -105,7 +106,7 @@ def report_left_out_row(
     topic, partition, offset, timestamp = record
     letter_topic = f"{remove_division_number(topic)}.dead-letter"
     payload = json.dumps(values, ensure_ascii=False)
-    message = name_pipelines(f"{reason}, for {payload}", [view])
+    message = name_readers(f"{reason}, for {payload}", [view])
     fields = {
         "payload": payload.encode(),
         "topic": topic,

@@ -1,6 +1,6 @@
 """Records of a result topic that delete a row.
 
-A deletion has the schema and the record key of the row, and the header `DELETED_HEADER`. Only its key fields, window and origin
+A deletion has the schema and the record key of the row, and the header `DELETED_HEADER`. Only its primary key and its version
 have a meaning. Like a row, it has the write timestamp ``generation << 44 | source_offset``: it removes all versions of the row
 up to that timestamp, whether they are written before or after it, and no later one.
 """

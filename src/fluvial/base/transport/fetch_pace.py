@@ -2,7 +2,7 @@
 
 A batch costs milliseconds at every step, however few records it has. Ten fetches per second for each partition would take most of
 a core. So while records keep arriving, the wait is proportional to the CPU usage of the process, and reaches its limit at
-`BUSY_SHARE`. Single records and ticks have the shortest wait: a longer one would not make their batches fewer.
+`BUSY_SHARE`. Single records and marks have the shortest wait: a longer one would not make their batches fewer.
 
 In a backlog, fetches hardly wait at all. A broker has one fetch at a time, and one without the partitions whose buffers are full
 would keep them waiting when they have room again. But the longer these buffers have been full, the less that matters.

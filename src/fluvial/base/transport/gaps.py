@@ -118,7 +118,7 @@ class GapPolicy:
     ``on_skipped`` is awaited for each accepted gap, before anything after it is read. ``hint`` returns the options for the
     others. ``rereads``: a log that ends too early can be accepted, too, and is read from its start, because processing a record
     again changes nothing. ``needs_whole_log`` says in which topics a group without committed offsets has a gap if
-    any record was deleted. ``readers`` returns the views and pipelines that need the records of a gap,
+    any record was deleted. ``readers`` returns the tables and views that need the records of a gap,
     and ``can_skip`` whether they could do without them.
     A gap that ``is_settled`` needs no acceptance, because `fluvial apply` has dealt with it.
     """

@@ -324,10 +324,10 @@ class ProducerThread:
             return describe_timeout(topic, self._options.timeout_seconds)
         if error.code() == KafkaError._UNKNOWN_PARTITION and partition not in (None, BY_KEY):
             return f"the topic has no partition {partition}"
-        # Ticks are the usual records without a key.
+        # Marks and the events of a table without a key have none.
         if error.code() == KafkaError.INVALID_RECORD and key is None:
             return (
-                f"{error.str()}: a compacted topic rejects records without a key, such as ticks. Compaction also "
+                f"{error.str()}: a compacted topic rejects records without a key. Compaction also "
                 f"deletes events, so set cleanup.policy=delete on {topic}"
             )
         return str(error.str())

@@ -1,4 +1,4 @@
-"""Read partitions in batches from any offsets, without a consumer group: for archives, replays and checks.
+"""Read partitions in batches from any offsets, without a consumer group: for archives, rebuilds and checks.
 
 async with open_log_reader(settings.kafka, {"iot.readings"}) as reader:
     first, end = (await reader.bounds([("iot.readings", 3)]))["iot.readings", 3]

@@ -233,7 +233,7 @@ _FRAME_ERRORS = {
 
 
 def _distinct(ids: I64) -> list[int]:
-    """Return the different ids, ascending. Ticks interrupt the runs of one id, so only the first of each run is sorted."""
+    """Return the different ids, ascending. Marks interrupt the runs of one id, so only the first of each run is sorted."""
     later_ids = ids[1:]
     return sorted({*ids[:1].tolist(), *later_ids[later_ids != ids[:-1]].tolist()})
 

@@ -20,7 +20,7 @@ IGNORES_UNKNOWN_FIELDS = "ignoresUnknownFields"
 TAKES_TIME_OF_RECEIPT = "takesTimeOfReceipt"
 # The same for on_conflict = 'ignore'.
 IGNORES_CONFLICTS = "ignoresConflicts"
-# Pipelines need the time of an event in milliseconds, so this further field has the rest.
+# The time of an event is stored in milliseconds, so this further field has the rest.
 MICROS = "__micros"
 # A further field of a changing table. It deletes a primary key, like a Kafka tombstone, but can have a version.
 TOMBSTONE = "__deleted"

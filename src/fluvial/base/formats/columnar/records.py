@@ -18,7 +18,7 @@ Mask = NDArray[np.bool_]
 # Kafka's partition numbers are int32.
 EVERY_PARTITION = range(2**31)
 
-# 0001-01-01T00:00Z: earlier times cannot be formatted, and much earlier ones overflow the numbers of windows.
+# 0001-01-01T00:00Z: earlier times cannot be formatted.
 EARLIEST_MS = -62_135_596_800_000
 
 # A call in Python takes less time than a further copy of such a string.
@@ -166,7 +166,7 @@ class RowError:
 class EventColumns:
     """Decoded events, row for row with the `RecordColumns` they come from.
 
-    ``columns`` maps each field of the reader's schema to its column (length n). Where ``ok`` is false (ticks, nulls, invalid
+    ``columns`` maps each field of the reader's schema to its column (length n). Where ``ok`` is false (marks, nulls, invalid
     rows) the columns contain zeros and empty spans; ``errors`` has one entry per invalid row, ascending.
     """
 

@@ -43,7 +43,7 @@ def _check_call(kind: type, positional: tuple[Any, ...], named: Mapping[str, Any
     try:
         signature.bind(*positional, **named)
     except TypeError as error:
-        known = [name for name in signature.parameters if name != "merges_states"]  # only the planner sets it
+        known = list(signature.parameters)
         usage = f"use {kind.__name__}({', '.join(known)})"
         if len(known) > _MOST_LISTED:
             usage = "docs/reference/python.md lists its arguments"
