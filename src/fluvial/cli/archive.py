@@ -34,9 +34,7 @@ def archive(
     ] = None,
     results: Annotated[
         list[str] | None,
-        typer.Option(
-            help="Write the final rows of a pipeline or view as typed columns, by default into cassandra.results_archive."
-        ),
+        typer.Option(help="Write the rows of a view as typed columns, by default into cassandra.results_archive."),
     ] = None,
     follow: Annotated[
         bool, typer.Option("--follow", help="Continue with new records until Ctrl-C or SIGTERM.")
@@ -45,7 +43,7 @@ def archive(
         bool, typer.Option("--verify", help="Write nothing; compare the archived records with those in Kafka.")
     ] = False,
     decoded: Annotated[
-        bool, typer.Option("--decoded", help="Write events as typed columns, for analysis; they cannot be replayed.")
+        bool, typer.Option("--decoded", help="Write events as typed columns, for analysis; rebuilds cannot read them.")
     ] = False,
     iceberg: Annotated[
         str | None,
@@ -80,7 +78,7 @@ def archive(
 ) -> None:
     """Copy the records of topics to Parquet files.
 
-    Archives outlive Kafka's retention. They can be imported into tables, and replayed.
+    Archives outlive Kafka's retention. They can be imported into tables, and read by rebuilds.
 
     Each run continues exactly where the completed files of each partition end. Files are in folders
     topic=T/partition=N/log_date=DATE. Columns: offset, timestamp, timestamp_type, key, value, headers.
@@ -103,7 +101,7 @@ def archive(
     settings = settings_for({})
     topics = [settings.kafka.topic(t) for t in topics or []]
     if not topics and not results:
-        raise typer.BadParameter("name topics, or a pipeline or view with --results")
+        raise typer.BadParameter("name topics, or a view with --results")
     place = to
     if place is None and not topics and (default := settings.cassandra.results_archive):
         place = archive_place(default)
@@ -157,13 +155,12 @@ def archive(
 def _row_formats(
     settings: "Settings", held: ExitStack, topics: list[str], results: list[str]
 ) -> "dict[str, RowFormat]":
-    """Return the formats of decoded topics, and of the result topics of tables; they are usable until ``held`` ends.
+    """Return the formats of decoded topics, and of the result topics of views; they are usable until ``held`` ends.
 
     Raises:
-        PipelineError: a pipeline is not declared.
+        PipelineError: a view is not declared.
     """
     from fluvial.base.archive.events import event_row_format, result_row_format
-    from fluvial.base.transport.erased import read_erased_rows
     from fluvial.base.transport.registry import open_registry
     from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
@@ -171,20 +168,10 @@ def _row_formats(
         return {}
     registry = held.enter_context(open_registry(settings.registry))
     catalog = load_applied_catalog(settings)
-    aggregates = {p.result_topic: p.short_form_columns for p in catalog.engine.pipelines}
-    aggregates |= {view.result_topic: () for view in catalog.views}
-    _, erased = read_erased_rows(settings.kafka, aggregates)
-    found = {
-        t: event_row_format(catalog.schema_of(t), registry, aggregates.get(t, ()), erased.get(t, ())) for t in topics
-    }
-    result_topics = {pipeline.name: pipeline.result_topic for pipeline in catalog.select(",".join(results))}
-    result_topics |= {view.name: view.result_topic for view in catalog.views}
-    for name, topic in result_topics.items():
-        if name in results:
-            found[topic] = result_row_format(
-                catalog.schema_of(topic), registry, aggregates[topic], erased.get(topic, ())
-            )
-    return found
+    catalog.check_names(",".join(results))
+    formats = {topic: event_row_format(catalog.schema_of(topic), registry) for topic in topics}
+    result_topics = [view.result_topic for view in catalog.views if view.name in results]
+    return formats | {topic: result_row_format(catalog.schema_of(topic), registry) for topic in result_topics}
 
 
 def _iceberg_tables(namespace: str, partitions: range) -> "IcebergTables":

@@ -1,4 +1,4 @@
-"""``fluvial compare``: what an edit would do to the rows of a view, or how a pipeline's side table differs."""
+"""``fluvial compare``: what an edit would do to the rows of a view."""
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fluvial.cli.console import columns, progress
-from fluvial.cli.engine import CommandsFacet, SideTableRequest
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
@@ -31,49 +30,25 @@ def register(app: typer.Typer) -> None:
 
 
 def compare(
-    table: Annotated[str, typer.Argument(metavar="view", help="The view, or a pipeline.")],
-    suffix: Annotated[
-        str | None, typer.Argument(help="For a pipeline: the suffix of its side table, as in `fluvial replay --into`.")
-    ] = None,
-    start: Annotated[
-        str | None,
-        typer.Option("--from", help="For a pipeline: start of the range of window starts. [default: the replay's]"),
-    ] = None,
-    end: Annotated[
-        str | None, typer.Option("--to", help="For a pipeline: end of the range, exclusive. [default: the replay's]")
-    ] = None,
+    view: Annotated[str, typer.Argument(metavar="view", help="The view.")],
     limit: Annotated[int, typer.Option(min=0, help="The number of differing rows to show.")] = 10,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
-    drop: Annotated[bool, typer.Option("--drop", help="For a pipeline: drop the side table afterwards.")] = False,
 ) -> None:
     """Show what an edit would do to the rows of a view.
 
     Counts the rows that `fluvial apply` would add, remove and change in the view and in those that read it, and the
     alerts that would fire or resolve. Nothing is changed.
 
-    With a suffix, it compares a pipeline's rows with a side table instead. Columns that describe a row's origin
-    (generation, source_partition, source_offset) and rows that are not final are ignored then.
-
     The exit code is 0 if the rows are equal and 1 if they differ.
 
     Example: fluvial compare room_day
-
-    Example: fluvial compare sensor_minute fixed
     """
-    if suffix is not None:
-        is_equal = CommandsFacet.load().compare_side_table(
-            SideTableRequest(table, suffix, start, end, limit, as_json, drop)
-        )
-    elif start or end or drop:
-        raise typer.BadParameter("--from, --to and --drop need a pipeline and the suffix of its side table")
+    preview = _preview_edit(view, limit)
+    if as_json:
+        typer.echo(json.dumps({"equal": preview.is_equal, **asdict(preview)}, indent=2))
     else:
-        preview = _preview_edit(table, limit)
-        if as_json:
-            typer.echo(json.dumps({"equal": preview.is_equal, **asdict(preview)}, indent=2))
-        else:
-            typer.echo("\n".join(format_preview(preview)))
-        is_equal = preview.is_equal
-    if not is_equal:
+        typer.echo("\n".join(format_preview(preview)))
+    if not preview.is_equal:
         raise typer.Exit(EXIT_DIFFERENT)
 
 

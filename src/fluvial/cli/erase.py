@@ -72,8 +72,8 @@ def erase(
 ) -> None:
     """Delete everything that is stored under an id, or under many.
 
-    This includes tables, snapshots, result rows, raw readings, alerts, series, the given archives and those of the settings.
-    Kafka cannot delete single records: sinks, replays and live rows ignore them from now on. The output lists where the id
+    This includes tables, snapshots, result rows, alerts, series, the given archives and those of the settings.
+    Kafka cannot delete single records: sinks, rebuilds and live rows ignore them from now on. The output lists where the id
     remains, and until when.
 
     With --keep-snapshots, earlier changes can still be undone. Each restore then erases the id again before it writes any row.
@@ -173,8 +173,6 @@ def _find_and_erase(
         typer.echo(
             f"{rows.place} has {rows.count:,} rows with the id. Unless it is listed above, they are from other events."
         )
-    if date := erasure.repeat_after():
-        typer.echo(f"Repeat this command after {date}: windows that are still open can lead to alerts or rollups.")
 
 
 def _require_finished(remains: "Sequence[Remaining]") -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.base.output.text_tables import aligned_lines
-from fluvial.deployment.monitoring.observations import PipelineView, ViewHealth
+from fluvial.deployment.monitoring.observations import DeploymentStatus, ViewHealth
 from fluvial.deployment.monitoring.problems import count_open_letters, format_age, name_topic
 
 UNLIMITED = os.terminal_size((sys.maxsize, sys.maxsize))
@@ -25,7 +25,7 @@ _FOOTER = "Everything, with topics and partitions: fluvial status --all"
 _VIEW_TITLES = ("VIEW", "STATE", "BEHIND", "% OF A CORE", "CPU SECONDS", "STATE MIB")
 
 
-def format_summary(status: PipelineView, screen: os.terminal_size | None = None, running_command: str = "") -> str:
+def format_summary(status: DeploymentStatus, screen: os.terminal_size | None = None, running_command: str = "") -> str:
     """Format an assessed state for a screen, by default for the terminal. One line stays free for the prompt.
 
     A file or pipe gets all problems.
@@ -44,7 +44,7 @@ def format_summary(status: PipelineView, screen: os.terminal_size | None = None,
     return "\n".join([verdict, *problems, *facts, *views, *footer]).rstrip()
 
 
-def _format_verdict(status: PipelineView) -> str:
+def _format_verdict(status: DeploymentStatus) -> str:
     verdict = count_of(len(status.problems), "problem").upper() if status.problems else "No problems"
     if status.views:
         healthy = sum(view.state == "ok" for view in status.views)
@@ -52,7 +52,7 @@ def _format_verdict(status: PipelineView) -> str:
     return f"{verdict}   {datetime_from_ms(status.at):%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _format_problems(status: PipelineView, width: int, max_lines: int) -> list[str]:
+def _format_problems(status: DeploymentStatus, width: int, max_lines: int) -> list[str]:
     """No problem is cut short, because its end has the next step."""
     lines: list[str] = []
     for shown, problem in enumerate(status.problems):
@@ -65,22 +65,19 @@ def _format_problems(status: PipelineView, width: int, max_lines: int) -> list[s
     return lines
 
 
-def _list_facts(status: PipelineView) -> Iterator[tuple[str, list[str]]]:
+def _list_facts(status: DeploymentStatus) -> Iterator[tuple[str, list[str]]]:
     yield "Servers", [f"{server.name} {server.state}" for server in status.servers]
     roles = dict.fromkeys(group.role for group in status.groups)
     yield "Services", [_describe_service(status, role) for role in roles]
     tables = sorted(status.stored_tables, key=lambda table: -table.rows)
     yield "Tables", [f"{table.name} ({count_of(table.rows, 'row')})" for table in tables]
-    views = {view.view for view in status.views}
-    yield "Pipelines", [route.pipeline for route in status.ways if route.pipeline not in views and status.groups]
     rates = {name_topic(status, topic.name): topic.per_second for topic in status.topics if topic.role == "events"}
     yield "Not applied", [f"{name} (see fluvial plan)" for name in status.unapplied_files]
     yield "Records/s", [f"{name} ({rate:,.0f})" for name, rate in rates.items() if rate is not None]
-    yield "To repair", [f"{line.pipeline} ({line.repair_pending:,})" for line in status.ledger if line.repair_pending]
     yield "Dead letters", [f"{name} ({count:,})" for name, count in count_open_letters(status).most_common()]
 
 
-def _describe_service(status: PipelineView, role: str) -> str:
+def _describe_service(status: DeploymentStatus, role: str) -> str:
     groups = [group for group in status.groups if group.role == role]
     members = min(group.members for group in groups)
     lag = sum(group.lag for group in groups)
@@ -88,7 +85,7 @@ def _describe_service(status: PipelineView, role: str) -> str:
     return f"{service} ({count_of(lag, 'record')} behind)" if lag else f"{service} (no lag)"
 
 
-def _format_views(status: PipelineView, width: int, max_lines: int) -> list[str]:
+def _format_views(status: DeploymentStatus, width: int, max_lines: int) -> list[str]:
     if not status.views:
         return []
     fits = len(status.views) < max_lines
@@ -100,7 +97,7 @@ def _format_views(status: PipelineView, width: int, max_lines: int) -> list[str]
     return [*table, *_format_list(label, [view.view for view in others], width)]
 
 
-def _list_cells(status: PipelineView, view: ViewHealth) -> list[str]:
+def _list_cells(status: DeploymentStatus, view: ViewHealth) -> list[str]:
     cells = [view.view, view.state, format_age(view.behind_seconds) or "0 s"]
     cost = next((cost.total for cost in status.view_costs if cost.view == view.view), None)
     if cost is None:

@@ -15,20 +15,17 @@ from fluvial.cli.cost_tables import format_costs
 from fluvial.cli.status_summary import UNLIMITED, format_summary
 from fluvial.deployment.monitoring.problems import format_age
 from fluvial.deployment.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
-from fluvial.errors import FluvialError
 from fluvial.operations.cluster import ServerStatus
 from fluvial.secret_texts import mask_credentials
 
 if TYPE_CHECKING:
     from fluvial.base.transport.lease_topic import LeaseHolder
-    from fluvial.deployment.ledger.repair_counts import RepairCounts
     from fluvial.deployment.monitoring.incomplete import IncompleteView
-    from fluvial.deployment.monitoring.observations import PipelineView
+    from fluvial.deployment.monitoring.observations import DeploymentStatus
+    from fluvial.deployment.monitoring.observer import DeploymentObserver
     from fluvial.deployment.monitoring.paused_views import PausedView
-    from fluvial.deployment.monitoring.pipeline import PipelineObserver
     from fluvial.deployment.monitoring.stored_tables import StoredTableStatus
     from fluvial.deployment.monitoring.view_costs import ViewCost
-    from fluvial.settings import Settings
     from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 
 _OBSERVED_PARTS = (
@@ -44,21 +41,6 @@ _OBSERVED_PARTS = (
 )
 
 
-def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
-    """Return the counts of repairs. Reading checkpoints takes a while, so only if there are late events."""
-    from fluvial.deployment.ledger.repair_counts import read_repairs
-    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
-
-    topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
-    if not any(topic.name.endswith(".late") and topic.records for topic in topics):
-        return []
-    try:
-        return read_repairs(settings, load_applied_catalog(settings))
-    except FluvialError as e:
-        sys.stderr.write(f"Repairs are not shown: {e.message}\n")
-        return []
-
-
 @dataclass(frozen=True, slots=True)
 class SqlStatus:
     """The state of tables and views."""
@@ -70,7 +52,7 @@ class SqlStatus:
     view_costs: "Sequence[ViewCost]" = ()
 
     @classmethod
-    def from_overview(cls, view: "PipelineView") -> "SqlStatus":
+    def from_overview(cls, view: "DeploymentStatus") -> "SqlStatus":
         """Take the status from an observation of the whole deployment."""
         return cls(view.incomplete_views, view.stored_tables, view.freshness, view.paused_views, view.view_costs)
 
@@ -81,12 +63,11 @@ _WITHOUT_SQL = SqlStatus()
 def status_as_json(
     servers: Sequence[ServerStatus],
     status: Status,
-    repairs: "Sequence[RepairCounts]",
-    overview: "PipelineView",
+    overview: "DeploymentStatus",
     running_command: "LeaseHolder | None" = None,
 ) -> str:
     """Format everything as one JSON object; an unavailable server is ``{"reason": …}``."""
-    parts = {"servers": [asdict(s) for s in servers], **asdict(status), "repairs": [asdict(r) for r in repairs]}
+    parts = {"servers": [asdict(s) for s in servers], **asdict(status)}
     parts |= {name: value for name, value in overview.as_dict().items() if name in _OBSERVED_PARTS}
     parts["open_dead_letters"] = overview.inspection.open_dead_letters
     parts["running_command"] = running_command.as_json() if running_command else None
@@ -96,7 +77,6 @@ def status_as_json(
 def status_as_text(
     servers: Sequence[ServerStatus],
     status: Status,
-    repairs: "Sequence[RepairCounts]" = (),
     sql: SqlStatus = _WITHOUT_SQL,
 ) -> str:
     """Format everything as aligned columns."""
@@ -107,7 +87,6 @@ def status_as_text(
     parts += _format_stored_tables(sql.stored_tables)
     parts += _format_freshness(sql.freshness)
     parts += _format_view_costs(sql.view_costs)
-    parts += _repairs([(r.pipeline, (r.repaired, r.pending, r.unrepairable)) for r in repairs])
     parts += [f"Warning: {view.problem}: {view.reason}." for view in sql.paused_views]
     parts += [f"Warning: {view.problem}.\n{view.hint}." for view in sql.incomplete_views]
     return "\n\n".join(parts)
@@ -131,12 +110,6 @@ def _format_view_costs(costs: "Sequence[ViewCost]") -> list[str]:
 
 def _format_complete_through(freshness: "ViewFreshness") -> str | None:
     return None if freshness.complete_through is None else iso_millis(datetime_from_ms(freshness.complete_through))
-
-
-def _repairs(counts: Sequence[tuple[str, tuple[int, int, int]]]) -> list[str]:
-    """Return a table of the pipelines with late events or corrections, if there are any."""
-    rows = [(pipeline, *(f"{number:,}" for number in numbers)) for pipeline, numbers in counts if any(numbers)]
-    return [columns(("LATE EVENTS OF", "REPAIRED", "PENDING", "UNREPAIRABLE"), rows)] if rows else []
 
 
 def _servers(servers: Sequence[ServerStatus]) -> str:
@@ -188,12 +161,12 @@ def _cassandra(cassandra: CassandraStatus) -> str:
 
 
 def watch(
-    look: "PipelineObserver",
+    look: "DeploymentObserver",
     every_seconds: float,
     output: str,
-    as_text: "Callable[[PipelineView], str]" = format_summary,
+    as_text: "Callable[[DeploymentStatus], str]" = format_summary,
 ) -> None:
-    """Show the pipeline at regular intervals: in place on a terminal, otherwise appended (JSON: one line each)."""
+    """Show the deployment at regular intervals: in place on a terminal, otherwise appended (JSON: one line each)."""
     with contextlib.suppress(KeyboardInterrupt):
         if sys.stdout.isatty() and output == "text":
             _on_terminal(look, every_seconds, as_text)
@@ -205,7 +178,9 @@ def watch(
             time.sleep(every_seconds)
 
 
-def _on_terminal(look: "PipelineObserver", every_seconds: float, as_text: "Callable[[PipelineView], str]") -> None:
+def _on_terminal(
+    look: "DeploymentObserver", every_seconds: float, as_text: "Callable[[DeploymentStatus], str]"
+) -> None:
     from rich.console import Console
     from rich.live import Live
     from rich.text import Text
@@ -252,13 +227,13 @@ def _keys() -> Iterator[Callable[[float], str]]:
         termios.tcsetattr(terminal, termios.TCSADRAIN, before)
 
 
-def pipeline_as_text(view: "PipelineView") -> str:
-    """Format the whole summary, and then topics with rates, lag, watermarks and the ledger."""
+def format_details(view: "DeploymentStatus") -> str:
+    """Format the whole summary, and then topics with rates, lag and the ledger."""
     servers = "\n".join(f"{s.name:<10} {s.state:<4}  {s.told}" for s in view.servers)
     return "\n\n".join([format_summary(view, UNLIMITED), servers, *_parts(view)])
 
 
-def _parts(view: "PipelineView") -> Iterator[str]:
+def _parts(view: "DeploymentStatus") -> Iterator[str]:
     topics = [t for t in view.topics if t.role in ("external", "events", "rekeyed", "results")]
     if topics:
         lacking = any(t.under_replicated for t in topics)
@@ -272,11 +247,10 @@ def _parts(view: "PipelineView") -> Iterator[str]:
         rows = [
             (
                 g.group, g.state, g.members, g.topic, f"{g.lag:,}", format_age(g.lag_seconds), _rate(g.per_second),
-                format_age(g.event_time_lag_seconds) if g.role == "worker" else "",
             )
             for g in view.groups
         ]  # fmt: skip
-        heads = ("GROUP", "STATE", "MEMBERS", "TOPIC", "LAG", "WAITS FOR", "HANDLED PER SECOND", "WATERMARK BEHIND")
+        heads = ("GROUP", "STATE", "MEMBERS", "TOPIC", "LAG", "WAITS FOR", "HANDLED PER SECOND")
         yield columns(heads, rows)
     yield from _format_stored_tables(view.stored_tables)
     yield from _format_freshness(view.freshness)
@@ -285,21 +259,19 @@ def _parts(view: "PipelineView") -> Iterator[str]:
         filtered = any(x.filtered for x in view.ledger)
         rows = [
             (
-                x.pipeline, x.topic, f"{x.records:,}", f"{x.ticks:,}", f"{x.aggregated:,}", f"{x.duplicates:,}",
-                f"{x.late:,}", f"{x.dead_lettered:,}", *([f"{x.filtered:,}"] if filtered else []),
+                x.name, x.topic, f"{x.records:,}", f"{x.marks:,}", f"{x.aggregated:,}", f"{x.duplicates:,}",
+                f"{x.dead_lettered:,}", *([f"{x.filtered:,}"] if filtered else []),
                 f"{x.behind:,}", "yes" if x.adds_up else "NO",
             )
             for x in view.ledger
         ]  # fmt: skip
         heads = (
-            "NAME", "TOPIC", "RECORDS", "TICKS", "AGGREGATED", "DUPLICATES", "LATE", "DEAD-LETTERED",
+            "NAME", "TOPIC", "RECORDS", "MARKS", "AGGREGATED", "DUPLICATES", "DEAD-LETTERED",
             *(["FILTERED"] if filtered else []), "BEHIND", "ADDS UP",
         )  # fmt: skip
         yield columns(heads, rows)
-    yield from _repairs([(x.pipeline, (x.repaired, x.repair_pending, x.unrepairable)) for x in view.ledger])
-    side_topics = [(a.topic, f"{a.late:,}", f"{a.dead_letters:,}") for a in view.aside if a.late or a.dead_letters]
-    if side_topics:
-        yield columns(("SIDE TOPICS OF", "LATE", "DEAD LETTERS"), side_topics)
+    if letters := [(a.topic, f"{a.dead_letters:,}") for a in view.aside if a.dead_letters]:
+        yield columns(("TOPIC", "DEAD LETTERS"), letters)
 
 
 def _rate(per_second: float | None) -> str:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from fluvial.base.transport.command_lease import find_running_command
-from fluvial.deployment.monitoring.observations import PipelineView, Problem, ServerView
+from fluvial.deployment.monitoring.observations import DeploymentStatus, Problem, ServerView
 from fluvial.deployment.monitoring.problems import assess, join_names
 from fluvial.deployment.monitoring.servers import (
     ANSWER_TIMEOUT_SECONDS,
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 MAX_SAMPLED_TABLES = 12
 
 
-def read_overview(settings: Settings, status: Status, stopped_servers: Sequence[str]) -> PipelineView:
+def read_overview(settings: Settings, status: Status, stopped_servers: Sequence[str]) -> DeploymentStatus:
     """Return the assessed state. ``stopped_servers`` are processes of the local cluster. Blocking."""
-    view = PipelineView(settings.clients.now_ms(), None, (), (), (), (), (), (), (), ())
+    view = DeploymentStatus(settings.clients.now_ms())
     failures = []
     if not isinstance(status.kafka, NotAnswering):
         try:
@@ -57,11 +57,11 @@ def read_running_command(settings: Settings, status: Status) -> "LeaseHolder | N
     return None
 
 
-def observe_deployment(settings: Settings, catalog: "Catalog", max_sampled_tables: int) -> PipelineView:
-    """See `PipelineObserver.observe_once`."""
-    from fluvial.deployment.monitoring.pipeline import PipelineObserver  # loads numba
+def observe_deployment(settings: Settings, catalog: "Catalog", max_sampled_tables: int) -> DeploymentStatus:
+    """See `DeploymentObserver.observe_once`."""
+    from fluvial.deployment.monitoring.observer import DeploymentObserver  # loads numba
 
-    with closing(PipelineObserver(settings, catalog, timeout_seconds=TIMEOUT_SECONDS)) as observer:
+    with closing(DeploymentObserver(settings, catalog, timeout_seconds=TIMEOUT_SECONDS)) as observer:
         return observer.observe_once(max_sampled_tables)
 
 

@@ -1,6 +1,6 @@
 """Events of a topic as typed columns, for analysis: the rows of ``fluvial archive --decoded`` and ``--results``."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -9,7 +9,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.base.archive.cells import RECORD
-from fluvial.base.archive.erased_values import redact_values
 from fluvial.base.archive.reader import EVENTS, RESULTS
 from fluvial.base.archive.writer import RowFormat
 from fluvial.base.formats.avro.decoder import Decoder
@@ -30,12 +29,9 @@ from fluvial.base.formats.columnar.records import (
     take,
     take_columns,
 )
-from fluvial.base.query.plan import limited
 from fluvial.base.results.layout import DELETED
-from fluvial.base.transport.deletions import blank_fields, is_deletion
-from fluvial.base.transport.erased import ErasedWindows, erased_rows
+from fluvial.base.transport.deletions import is_deletion
 
-RESULTS_NAMESPACE = "fluvial.results"
 VIEWS_NAMESPACE = "fluvial.views"
 ERROR = "decode_error"
 RESERVED = frozenset({"topic", "partition", "log_date", "offset", "timestamp", "record_key", ERROR})
@@ -55,18 +51,12 @@ _PLAIN: Mapping[type, pa.DataType] = {
 }  # fmt: skip
 
 
-def event_row_format(
-    schema: dict[str, Any],
-    schemas: SchemaSource,
-    aggregates: Collection[str] = (),
-    erased: Sequence[ErasedWindows] = (),
-) -> RowFormat:
+def event_row_format(schema: dict[str, Any], schemas: SchemaSource) -> RowFormat:
     """Return the conversion of Avro records to rows: offset, timestamp, record_key, the fields, decode_error.
 
-    A record that cannot be decoded becomes a row without fields, with the reason in ``decode_error``. Ticks and other
-    records without a value are omitted. ``aggregates`` and ``erased`` are those of a result topic, in which a deletion
-    becomes a row whose aggregates and ``final`` are null, or in a view has `DELETED`. If the registry does not answer,
-    the conversion raises `RegistryUnavailableError`.
+    A record that cannot be decoded becomes a row without fields, with the reason in ``decode_error``. Records without a value
+    are omitted. In the result topic of a view, a deletion has `DELETED`. If the registry does not answer, the conversion raises
+    `RegistryUnavailableError`.
     """
     decoder = Decoder(schema, schemas)
     table = TableRules.of(schema)
@@ -88,10 +78,8 @@ def event_row_format(
             why[e.row] = e.message
         bad = np.zeros(len(records), np.bool_)
         bad[[e.row for e in events.errors]] = True
-        rows = np.flatnonzero((events.ok & ~erased_rows(events, erased)) | bad)
-        present = dict.fromkeys(types, pa.array(events.ok[rows]))
-        if schema.get("namespace") == RESULTS_NAMESPACE:
-            present |= dict.fromkeys(blank_fields(types), pa.array((events.ok & ~is_deletion(records))[rows]))
+        rows = np.flatnonzero(events.ok | bad)
+        is_decoded = pa.array(events.ok[rows])
         arrays = [
             pa.array(records.offset[rows]),
             pa.array(records.timestamp[rows]).cast(made.field("timestamp").type),
@@ -101,12 +89,10 @@ def event_row_format(
             columns = table_arrays(table, take_columns(events.columns, rows))
         else:
             columns = {
-                name: pc.if_else(
-                    present[name], field_array(take(events.columns[name], rows), kind), pa.scalar(None, kind)
-                )
+                name: pc.if_else(is_decoded, field_array(take(events.columns[name], rows), kind), pa.scalar(None, kind))
                 for name, kind in types.items()
             }
-        arrays += limited(redact_values(columns, erased), aggregates).values()
+        arrays += columns.values()
         arrays += [pa.array(is_deletion(records)[rows])] if is_view else []
         arrays.append(pa.array([why[i] for i in rows.tolist()], pa.string()))
         return pa.RecordBatch.from_arrays(arrays, schema=made)
@@ -115,19 +101,9 @@ def event_row_format(
     return RowFormat(EVENTS, made, make, ("record_key", *repeated, ERROR))
 
 
-def result_row_format(
-    schema: dict[str, Any], schemas: SchemaSource, aggregates: Collection[str], erased: Sequence[ErasedWindows] = ()
-) -> RowFormat:
-    """Return the same conversion for a result topic, without its early rows."""
-    rows = event_row_format(schema, schemas, aggregates, erased)
-    if schema.get("namespace") == VIEWS_NAMESPACE:
-        return replace(rows, content=RESULTS)
-
-    def make(records: RecordColumns, log_append: Mask) -> pa.RecordBatch:
-        batch = rows.make(records, log_append)
-        return batch.filter(pc.fill_null(batch["final"], True))
-
-    return replace(rows, content=RESULTS, make=make)
+def result_row_format(schema: dict[str, Any], schemas: SchemaSource) -> RowFormat:
+    """Return the same conversion for a result topic."""
+    return replace(event_row_format(schema, schemas), content=RESULTS)
 
 
 def column_name(field: str) -> str:

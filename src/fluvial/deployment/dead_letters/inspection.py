@@ -1,7 +1,7 @@
 """The details of a dead letter: its payload, decoded as far as possible, and whether it would be accepted now.
 
 It is decoded and validated by the current schemas and settings, as a worker would. The partial decoder, which is for
-people and not for pipelines, limits every value by the available bytes, and lists and nesting by constants, so that
+people and not for workers, limits every value by the available bytes, and lists and nesting by constants, so that
 hostile data cost nothing.
 """
 
@@ -34,7 +34,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.worker.unusable import find_unusable
+from fluvial.stream_apps.worker.validation import validate_records
 
 MAX_ITEMS = 100
 MAX_DEPTH = 20
@@ -68,7 +68,7 @@ class DeadLetterDetails:
 
 
 class DeadLetterCheck:
-    """Decodes and validates dead letters again. Topics that no declared pipeline reads cannot be checked."""
+    """Decodes and validates dead letters again. Topics that are not declared cannot be checked."""
 
     def __init__(self, settings: Settings, catalog: Catalog, registry: Registry) -> None:
         self._facts = TopicConfigs(settings.kafka)
@@ -104,7 +104,7 @@ class DeadLetterCheck:
         plan = self._plans.get(records.topic)
         if plan is not None:
             upstream = sum(map(self._partition_count, plan.upstream_topics))
-            errors = find_unusable(records, events, plan, max_ahead_ms=self._max_ahead_ms, upstream_partitions=upstream)
+            _, errors = validate_records(records, events, plan, max_ahead_ms=self._max_ahead_ms)
         for e in errors:
             reasons[e.row] = reasons[e.row] or RedriveFailure(f"{e.stage}, {e.error_type}", e.message)
         return reasons
@@ -162,7 +162,7 @@ def _permanent_failure(letter: StoredDeadLetter) -> RedriveFailure | None:
     if letter.stage == "aggregate":
         return RedriveFailure(
             f"aggregate, {letter.error_type}",
-            "other pipelines would count the event twice; correct the declaration instead",
+            "other views would count the event twice; correct the declaration instead",
         )
     return None
 
@@ -172,7 +172,7 @@ def _verdict(letter: StoredDeadLetter, check: DeadLetterCheck) -> tuple[str, boo
     if reason is not None:
         return f"would fail again: {reason}", False
     if not check.can_check(letter.record.topic):
-        return "unknown: no declared pipeline reads the topic", None
+        return "unknown: the topic is not declared", None
     if letter.stage in ("process", "write"):
         return "can be decoded; whether Cassandra accepts it is unknown", None
     return "would succeed", True

@@ -1,1 +1,1 @@
-"""The ledger accounts for every record: aggregated, late, duplicate or dead."""
+"""The ledger accounts for every record: used, duplicate, filtered or dead-lettered."""

@@ -5,19 +5,19 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerCounts:
-    """What became of some records in one pipeline. The counts of partitions can be added."""
+    """What became of some records in one table or view. The counts of partitions can be added."""
 
     records: int
-    ticks: int
+    # Records without a value, such as those that refresh views or erase an id.
+    marks: int
     aggregated: int
     duplicates: int
-    late: int
     dead_lettered: int
     # Offsets that were deleted from the log before they were read. They are not included in ``records``.
     skipped: int = 0
-    # Of pipelines with a filter.
     filtered: int = 0
-    # Late events and corrections of upstream rows: those that are in their rows now, will be, and cannot be.
-    repaired: int = 0
-    repair_pending: int = 0
-    unrepairable: int = 0
+
+    @property
+    def outcomes(self) -> int:
+        """The sum of all outcomes."""
+        return self.marks + self.aggregated + self.duplicates + self.dead_lettered + self.filtered

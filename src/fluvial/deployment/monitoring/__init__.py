@@ -1,1 +1,1 @@
-"""The state of a deployment: status, pipeline, health endpoints, doctor."""
+"""The state of a deployment: status, problems, health endpoints, doctor."""

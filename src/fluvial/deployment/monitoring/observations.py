@@ -20,7 +20,7 @@ ViewState = Literal[
 ]
 
 # Fields in epoch milliseconds that JSON contains in RFC 3339.
-INSTANTS = frozenset({"at", "watermark", "complete_through"})
+INSTANTS = frozenset({"at", "complete_through"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,20 +80,19 @@ class ViewHealth:
 
 
 @dataclass(frozen=True, slots=True)
-class PipelineRoute:
-    """The topics and the table of a pipeline."""
+class ViewRoute:
+    """A topic that a view reads, and where its rows and dead letters go."""
 
-    pipeline: str
+    view: str
     source: str
     result_topic: str
-    late_topic: str
     dead_letter_topic: str
     table: str
 
 
 @dataclass(frozen=True, slots=True)
 class TopicView:
-    """A topic of the pipeline. ``role`` is its role in the catalogue, ``checkpoints`` or ``external``.
+    """A topic of the deployment. ``role`` is its role in the catalogue, ``checkpoints`` or ``external``.
 
     ``ends`` are end offsets by partition, ``records`` is the number of offsets in the log. ``per_second`` is the rate
     of new records since the previous observation, None in the first one.
@@ -128,8 +127,7 @@ class GroupView:
 
     A router has a group of its own for its offsets, with the role, state and members of the workers that run it.
 
-    ``lag`` is the sum over partitions, ``lag_seconds`` the maximum. ``event_time_lag_seconds`` (worker only) is the
-    difference between the clock and the slowest partition's watermark.
+    ``lag`` is the sum over partitions, ``lag_seconds`` the maximum.
     """
 
     group: str
@@ -139,41 +137,25 @@ class GroupView:
     topic: str
     lag: int
     lag_seconds: float | None
-    event_time_lag_seconds: float | None
     per_second: float | None
     partitions: tuple[PartitionLag, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class WatermarkView:
-    """The watermark of a source partition (epoch ms) at its newest checkpoint; None before the first event.
-
-    If it ``needs_ticks``, a ticker should keep it close to the clock.
-    """
-
-    topic: str
-    partition: int
-    watermark: int | None
-    lag_seconds: float | None
-    needs_ticks: bool = False
-
-
-@dataclass(frozen=True, slots=True)
 class LedgerView(LedgerCounts):
-    """The ledger of a pipeline for a whole topic, from the newest checkpoints; ``behind`` counts newer records."""
+    """The ledger of a table or view for a whole topic, from the newest checkpoints; ``behind`` counts newer records."""
 
     topic: str
-    pipeline: str
+    name: str
     behind: int
     adds_up: bool
 
 
 @dataclass(frozen=True, slots=True)
 class SideTopicsView:
-    """The numbers of late events and dead letters of a topic that are still in their topics."""
+    """The number of dead letters of a topic that Kafka still has."""
 
     topic: str
-    late: int
     dead_letters: int
 
 
@@ -186,19 +168,18 @@ class TableView:
 
 
 @dataclass(frozen=True, slots=True)
-class PipelineView:
-    """The state of the whole pipeline at one time (``at``, epoch ms). Values from unavailable servers are empty."""
+class DeploymentStatus:
+    """The state of the whole deployment at one time (``at``, epoch ms). Values from unavailable servers are empty."""
 
     at: int
-    seconds_since_last: float | None
-    servers: tuple[ServerView, ...]
-    ways: tuple[PipelineRoute, ...]
-    topics: tuple[TopicView, ...]
-    groups: tuple[GroupView, ...]
-    watermarks: tuple[WatermarkView, ...]
-    ledger: tuple[LedgerView, ...]
-    aside: tuple[SideTopicsView, ...]
-    tables: tuple[TableView, ...]
+    seconds_since_last: float | None = None
+    servers: tuple[ServerView, ...] = ()
+    ways: tuple[ViewRoute, ...] = ()
+    topics: tuple[TopicView, ...] = ()
+    groups: tuple[GroupView, ...] = ()
+    ledger: tuple[LedgerView, ...] = ()
+    aside: tuple[SideTopicsView, ...] = ()
+    tables: tuple[TableView, ...] = ()
     incomplete_views: "tuple[IncompleteView, ...]" = ()
     stored_tables: "tuple[StoredTableStatus, ...]" = ()
     freshness: "tuple[ViewFreshness, ...]" = ()

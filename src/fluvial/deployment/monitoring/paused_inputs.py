@@ -25,7 +25,7 @@ class PausedInput:
 
     Attributes:
         read_topic: the topic in which they wait: also a task topic, or an external one.
-        readers: the views and pipelines that get no new rows from it.
+        readers: the views that get no new rows from it.
         problem: the range and the first error in one of the partitions.
     """
 

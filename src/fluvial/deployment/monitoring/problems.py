@@ -6,18 +6,16 @@ from dataclasses import replace
 
 from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.division import remove_division_number
-from fluvial.deployment.monitoring.observations import PipelineView, Problem, ViewHealth
+from fluvial.deployment.monitoring.observations import DeploymentStatus, Problem, ViewHealth
 from fluvial.deployment.monitoring.servers import SLOW_HINT
 from fluvial.deployment.monitoring.view_health import LATE_SECONDS, judge_views
 from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
 
 MAX_NAMES = 3
-# Ticks arrive every few seconds, and a checkpoint shows them within minutes.
-STOPPED_TIME_SECONDS = 900.0
 _HIDDEN_ERROR = "`fluvial status` shows the error, as does the API for a key that may read all-tables"
 
 
-def assess(status: PipelineView) -> PipelineView:
+def assess(status: DeploymentStatus) -> DeploymentStatus:
     """Add the states of the views, and the problems with the most severe first."""
     status = replace(status, views=judge_views(status))
     problems = [
@@ -33,7 +31,7 @@ def assess(status: PipelineView) -> PipelineView:
     return replace(status, problems=tuple(sorted(problems, key=lambda problem: problem.level != "error")))
 
 
-def hide_record_errors(status: PipelineView) -> PipelineView:
+def hide_record_errors(status: DeploymentStatus) -> DeploymentStatus:
     """Return a status for readers who may not see events. The error that pauses a table or a view can quote their values."""
     if not status.paused_inputs and not status.paused_views:
         return status
@@ -42,7 +40,7 @@ def hide_record_errors(status: PipelineView) -> PipelineView:
     return assess(replace(status, paused_inputs=inputs, paused_views=views))
 
 
-def _check_servers(status: PipelineView) -> Iterator[Problem]:
+def _check_servers(status: DeploymentStatus) -> Iterator[Problem]:
     for server in status.servers:
         if server.state == "down":
             yield Problem(f"{server.name} is not healthy ({server.told})", "run fluvial doctor", level="error")
@@ -55,7 +53,7 @@ def _check_servers(status: PipelineView) -> Iterator[Problem]:
         )
 
 
-def _check_pauses(status: PipelineView) -> Iterator[Problem]:
+def _check_pauses(status: DeploymentStatus) -> Iterator[Problem]:
     for paused in status.paused_inputs:
         name = name_topic(status, paused.topic.removesuffix(SOURCE_SUFFIX))
         what = f"the {paused.role} has paused {name} in {count_of(paused.partitions, 'partition')}"
@@ -65,7 +63,7 @@ def _check_pauses(status: PipelineView) -> Iterator[Problem]:
         yield Problem(f"{what} ({paused.problem})", paused.remedy, why, "input", "error")
 
 
-def _check_deployed(status: PipelineView) -> Iterator[Problem]:
+def _check_deployed(status: DeploymentStatus) -> Iterator[Problem]:
     """One line suffices for all that new declarations lack."""
     missing_parts = status.inspection.missing_parts
     names = [view.view for view in status.views if view.state == "not deployed"]
@@ -79,7 +77,7 @@ def _check_deployed(status: PipelineView) -> Iterator[Problem]:
     yield replace(summary, details=missing_parts)
 
 
-def _check_services(status: PipelineView) -> Iterator[Problem]:
+def _check_services(status: DeploymentStatus) -> Iterator[Problem]:
     for role in dict.fromkeys(group.role for group in status.groups if not group.members):
         yield Problem(f"no {role} is running", f"start fluvial run or fluvial {role}", "events wait in Kafka", "groups")
     for task in status.failing_tasks:
@@ -87,18 +85,9 @@ def _check_services(status: PipelineView) -> Iterator[Problem]:
         age = f"has been failing for {task.seconds // 60:,.0f} min" if task.seconds >= 60 else "keeps failing"
         what = f"a task of the {task.role} {age}: {task.consequence}{subjects}"
         yield Problem(what, task.error, f"the {task.role} keeps trying; its log has the details", "tasks")
-    caught_up = {g.topic for g in status.groups if g.role == "worker" and g.members and not g.lag}
-    stopped = [
-        mark.topic
-        for mark in status.watermarks
-        if mark.needs_ticks and mark.topic in caught_up and (mark.lag_seconds or 0.0) > STOPPED_TIME_SECONDS
-    ]
-    if stopped:
-        what = f"time stands still in {join_names([name_topic(status, topic) for topic in stopped])}"
-        yield Problem(what, "start fluvial run or fluvial ticker", "windows do not close without new events", "groups")
 
 
-def _check_views(status: PipelineView) -> Iterator[Problem]:
+def _check_views(status: DeploymentStatus) -> Iterator[Problem]:
     """Yield one line for all views with the same problem."""
     details = defaultdict[tuple[str, str], dict[str, Problem | None]](dict)
     for paused in status.paused_views:
@@ -120,7 +109,7 @@ def _name_views(names: Sequence[str]) -> str:
     return f"view {names[0]} is" if len(names) == 1 else f"views {join_names(names)} are"
 
 
-def _describe_state(status: PipelineView, view: ViewHealth) -> tuple[str, str] | None:
+def _describe_state(status: DeploymentStatus, view: ViewHealth) -> tuple[str, str] | None:
     has_worker = any(group.role == "worker" and group.members for group in status.groups)
     match view.state:
         case "building":
@@ -135,7 +124,7 @@ def _describe_state(status: PipelineView, view: ViewHealth) -> tuple[str, str] |
     return None
 
 
-def _check_lag(status: PipelineView, role: str) -> Iterator[Problem]:
+def _check_lag(status: DeploymentStatus, role: str) -> Iterator[Problem]:
     paused_topics = {paused.read_topic for paused in status.paused_inputs if paused.role == role}
     running = [one for one in status.groups if one.role == role and one.members and one.topic not in paused_topics]
     lags = sorted(((group.lag_seconds or 0.0, group.topic) for group in running), reverse=True)
@@ -144,16 +133,12 @@ def _check_lag(status: PipelineView, role: str) -> Iterator[Problem]:
         yield Problem(f"the {role} is {format_age(lags[0][0])} behind in {join_names(names)}", remedy, area="groups")
 
 
-def _check_records(status: PipelineView) -> Iterator[Problem]:
-    if wrong := [line.pipeline for line in status.ledger if not line.adds_up]:
+def _check_records(status: DeploymentStatus) -> Iterator[Problem]:
+    if wrong := [line.name for line in status.ledger if not line.adds_up]:
         what = f"not all records of {join_names(wrong)} are accounted for"
         yield Problem(what, "run fluvial audit", "records may be lost or counted twice", "ledger", "error")
     for table in status.stored_tables:
         yield from (Problem(warning, area="tables") for warning in table.warnings)
-    if lines := [line for line in status.ledger if line.unrepairable]:
-        events = count_of(sum(line.unrepairable for line in lines), "late event")
-        what = f"{events} of {join_names([line.pipeline for line in lines])} cannot be repaired"
-        yield Problem(what, "run fluvial audit", "their windows lack them", "ledger")
     if counts := count_open_letters(status):
         names = [name for name, _ in counts.most_common()]
         what = f"{count_of(counts.total(), 'open dead letter')} of {join_names(names)}"
@@ -161,7 +146,7 @@ def _check_records(status: PipelineView) -> Iterator[Problem]:
         yield Problem(what, remedy, "no table or view has these records", "letters")
 
 
-def count_open_letters(status: PipelineView) -> Counter[str]:
+def count_open_letters(status: DeploymentStatus) -> Counter[str]:
     """Return the numbers of open dead letters, by the names that users know."""
     counts = Counter[str]()
     for topic, count in status.inspection.open_dead_letters.items():
@@ -169,14 +154,14 @@ def count_open_letters(status: PipelineView) -> Counter[str]:
     return counts
 
 
-def name_topic(status: PipelineView, topic: str) -> str:
-    """Return what users call the content of a topic: its table, view or pipeline."""
+def name_topic(status: DeploymentStatus, topic: str) -> str:
+    """Return what users call the content of a topic: its table or view."""
     for table in status.stored_tables:
         if remove_division_number(topic) == table.topic:
             return table.name
     for route in status.ways:
         if topic == route.result_topic:
-            return route.pipeline
+            return route.view
     return "the steps of views" if topic.endswith(".shuffle") else topic
 
 

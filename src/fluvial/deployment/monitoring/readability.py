@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 from cassandra import ReadFailure
 
 from fluvial.base.query import QueryTable
-from fluvial.base.query.table_reader import ABORTED_READS, PAGE_ROWS, CqlSelect
-from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, read_around_expired
+from fluvial.base.query.key_ranges import KeyRange
+from fluvial.base.query.table_reader import ABORTED_READS, PAGE_ROWS, CqlSelect, KeyRangeReader
 
 # Reading all of a large table would take hours.
 SAMPLED_ROWS = 4 * PAGE_ROWS
@@ -21,27 +21,24 @@ class FailedRead(NamedTuple):
     is_recoverable: bool
 
 
-def find_read_failure(session: Any, table: QueryTable, lifetime: Lifetime | None) -> FailedRead | None:
+def find_read_failure(session: Any, table: QueryTable) -> FailedRead | None:
     """Return how Cassandra aborts reading the first `SAMPLED_ROWS` of a table; None if it does not. Blocking.
-
-    Rows that have just expired are no fault, although they count as tombstones.
 
     Raises:
         DRIVER_ERRORS: Cassandra does not answer.
     """
     selection = CqlSelect(table, table.with_primary_key(), limit=SAMPLED_ROWS)
-    expired = expired_range(session, table, lifetime)
 
-    def read_sample(times: TimeSlice) -> None:
-        for rows in accumulate(page.rows for page in times.read_pages(session, selection)):
+    def read_sample(sample: CqlSelect) -> None:
+        for rows in accumulate(page.rows for page in KeyRangeReader(session, sample).read(KeyRange())):
             if rows >= SAMPLED_ROWS:
                 return
 
     try:
-        read_around_expired(lambda times: read_sample(replace(times, recovers=False)), expired)
+        read_sample(replace(selection, recovers=False))
     except ABORTED_READS as plain_error:
         try:
-            read_around_expired(read_sample, expired)
+            read_sample(selection)
         except ReadFailure as error:
             return FailedRead(error, is_recoverable=False)
         return FailedRead(plain_error, is_recoverable=True)

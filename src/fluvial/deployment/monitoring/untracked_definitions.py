@@ -3,7 +3,7 @@
 Such a digest does not cover the classes and objects that a function uses: see `fluvial.stream_apps.declare.digest_suffixes`.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
@@ -19,25 +19,12 @@ def read_current_manifests(settings: Settings) -> Iterator[Manifest]:
             yield from (newest.manifest for newest in stored.complete()[:1])
 
 
-def find_untracked_definitions(
-    catalog: Catalog, partitions: Mapping[str, int], manifests: Iterable[Manifest]
-) -> list[str]:
-    """Return the views and pipelines that use such definitions, and seem unchanged by a digest that does not cover them.
-
-    ``partitions`` has the count of each topic that pipelines read.
-    """
-    short_digests = [
-        (name, remove_suffixes(digest)) for name, digest in _list_digests(catalog, partitions) if SUFFIX.search(digest)
-    ]
+def find_untracked_definitions(catalog: Catalog, manifests: Iterable[Manifest]) -> list[str]:
+    """Return the views that use such definitions, and seem unchanged by a digest that does not cover them."""
+    digests = ((view.name, version.digest) for view in catalog.views for version in view.deployable_plans)
+    short_digests = [(name, remove_suffixes(digest)) for name, digest in digests if SUFFIX.search(digest)]
     if not short_digests:
         return []
     components = (component for manifest in manifests for component in manifest.values.get("components", {}).values())
     stored_digests = {component["fingerprint"] for component in components}
     return sorted({name for name, digest in short_digests if digest in stored_digests})
-
-
-def _list_digests(catalog: Catalog, partitions: Mapping[str, int]) -> Iterator[tuple[str, str]]:
-    """Yield the name of each view and pipeline with each digest that workers may write for it."""
-    for view in catalog.views:
-        yield from ((view.name, version.digest) for version in view.deployable_plans)
-    yield from catalog.engine.list_digests(catalog.plans(), partitions)

@@ -2,16 +2,15 @@
 
 from typing import get_args
 
-from fluvial.deployment.monitoring.observations import PipelineView, ViewHealth, ViewState
+from fluvial.deployment.monitoring.observations import DeploymentStatus, ViewHealth, ViewState
 from fluvial.stream_apps.views.freshness.tracking import MISSING_APPLY, MISSING_WORKER, UNFINISHED_APPLY, ViewFreshness
 
-# The web page uses the same limit for pipelines.
 LATE_SECONDS = 60.0
 # After a quiet hour, a new event makes a view seem an hour behind, until workers and then sinks have committed.
 SETTLE_SECONDS = 8.0
 
 
-def judge_views(status: PipelineView) -> tuple[ViewHealth, ...]:
+def judge_views(status: DeploymentStatus) -> tuple[ViewHealth, ...]:
     """Return the states of all views: the worst first, and among equals the most expensive."""
     cost_ranks = {cost.view: rank for rank, cost in enumerate(status.view_costs)}
     views = [
@@ -22,19 +21,19 @@ def judge_views(status: PipelineView) -> tuple[ViewHealth, ...]:
     return tuple(sorted(views, key=lambda one: (states.index(one.state), cost_ranks.get(one.view, len(cost_ranks)))))
 
 
-def is_undecided(status: PipelineView) -> bool:
+def is_undecided(status: DeploymentStatus) -> bool:
     """Return whether the next commits of the services can tell if a view is behind."""
     are_services_running = all(group.members for group in status.groups)
     return are_services_running and any(view.state == "waiting" for view in judge_views(status))
 
 
-def _measure_delay(status: PipelineView, freshness: ViewFreshness) -> float | None:
+def _measure_delay(status: DeploymentStatus, freshness: ViewFreshness) -> float | None:
     if freshness.complete_through is None:
         return None
     return max(status.at - freshness.complete_through, 0) / 1000 if freshness.waiting_for else 0.0
 
 
-def _choose_state(status: PipelineView, freshness: ViewFreshness) -> ViewState:
+def _choose_state(status: DeploymentStatus, freshness: ViewFreshness) -> ViewState:
     name = freshness.view
     delay = _measure_delay(status, freshness)
     has_settled = freshness.waited_seconds >= SETTLE_SECONDS

@@ -16,21 +16,18 @@ from fluvial.base.transport.groups import GroupPosition, GroupProgress
 from fluvial.deployment.changes.services import require_runnable
 from fluvial.deployment.ledger.balance import (
     AuditedLine,
+    DeadLetterCount,
     LedgerLine,
     LogAccount,
-    SideTopicCount,
     check_account,
     read_ledger,
 )
-from fluvial.deployment.ledger.split_keys import find_split_topics
-from fluvial.deployment.ledger.split_topics import SplitTopic
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views
 from fluvial.deployment.stores.losses import find_losses
 from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.errors import AuditError
 from fluvial.operations.audit.copies import audit_copies
-from fluvial.operations.audit.engine import AuditFacet
-from fluvial.operations.audit.log import AuditReader, SideTopicOffsets
+from fluvial.operations.audit.log import AuditReader, DeadLetterOffsets
 from fluvial.operations.audit.options import RowAuditOptions
 from fluvial.operations.audit.results import Audit
 from fluvial.operations.audit.views.auditor import ViewAuditor
@@ -38,10 +35,8 @@ from fluvial.operations.audit.views.results import AuditedView
 from fluvial.operations.audit.views.task_logs import TaskLog, read_router_generations
 from fluvial.operations.audit.views.workspace import AuditWorkspace
 from fluvial.settings import Settings
-from fluvial.stream_apps.plan.drafts import Workload
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.lineage import event_topics_of
-from fluvial.stream_apps.plan.plans import TopicPlan, plan_workload
+from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
 
@@ -50,7 +45,7 @@ if TYPE_CHECKING:
 
 
 class Auditor:
-    """Audits pipelines and views of a deployment. Blocking."""
+    """Audits the views of a deployment. Blocking."""
 
     def __init__(
         self,
@@ -60,7 +55,7 @@ class Auditor:
         report: ReportProgress,
         partitions: range = EVERY_PARTITION,
     ) -> None:
-        """Select pipelines: the named ones, or all that the settings run; and the partitions of their sources.
+        """Select views: the named ones, or all that the settings run; and the partitions of their sources.
 
         Raises:
             PipelineError: a name is unknown.
@@ -69,18 +64,14 @@ class Auditor:
         self._catalog = catalog = read_deployed_catalog(settings, catalog)
         self._report = report
         self._partitions = partitions
-        by_name = {p.name: p for p in catalog.select(",".join(names) or settings.worker.pipelines)}
-        self._pipelines = (
-            [by_name[n] for n in dict.fromkeys(names) if n in by_name] if names else list(by_name.values())
-        )
-        self._views = catalog.select_views(",".join(names) or settings.worker.pipelines)
+        selection = ",".join(names) or settings.worker.pipelines
+        catalog.check_names(selection)
+        self._views = catalog.select_views(selection)
         require_runnable(
             {view.name: catalog.unavailable[view.name] for view in self._views if view.name in catalog.unavailable}
         )
-        self._plans: dict[str, TopicPlan] = plan_workload(Workload(catalog.engine, list(by_name.values()), self._views))
-        # Each topic with one of its readers. A join's audit begins with the joined events, although both sides have a ledger too.
-        self._readers = [(p.source, p.name) for p in self._pipelines]
-        self._readers += [(topic, view.name) for view in self._views for topic in view.topics.values()]
+        self._plans: dict[str, TopicPlan] = catalog.plans(selection)
+        self._readers = [(topic, view.name) for view in self._views for topic in view.topics.values()]
         self._topics = list(dict.fromkeys(topic for topic, _ in self._readers))
         self._names = ",".join(dict.fromkeys(name for _, name in self._readers))
         self._progress = GroupProgress(settings.kafka)
@@ -111,8 +102,8 @@ class Auditor:
     @contextmanager
     def _begin_audit_of_logs(self, rows: RowAuditOptions | None) -> Iterator[Callable[[], Audit]]:
         """Provide a function that returns all but the audits of views. These mostly wait for DuckDB and Cassandra."""
-        if not rows or self._pipelines or not self._settings.clients.has_parallel_threads:
-            audit = self._audit_pipelines(rows) if rows and self._pipelines else self.audit_ledger()
+        if not rows or not self._settings.clients.has_parallel_threads:
+            audit = self.audit_ledger()
             yield lambda: audit
             return
         ledger = self._ledger()  # without a checkpoint, there is nothing to compare either
@@ -144,10 +135,7 @@ class Auditor:
         return {loss.pipeline: loss.reason for loss in losses if loss.kind == "table lost" and loss.pipeline in names}
 
     def _audit_copies(self) -> "tuple[AuditedCopy, ...]":
-        names = {
-            name for pipeline in self._pipelines for name in event_topics_of(pipeline, self._catalog.engine.pipelines)
-        }
-        names |= {self._plans[topic].origin_topic for topic in self._topics}
+        names = {self._plans[topic].origin_topic for topic in self._topics}
         topics = [topic for topic in self._catalog.external_topics() if topic.name in names]
         # A copy has other partitions than its source, so one of several divided audits compares all of it.
         if not topics or 0 not in self._partitions:
@@ -155,28 +143,13 @@ class Auditor:
         return tuple(audit_copies(self._settings, self._catalog, topics, self._report))
 
     def audit_ledger(self) -> Audit:
-        """Compare only the ledger with the log, and look for split keys."""
+        """Compare only the ledger with the log."""
         return self._check_ledger(self._ledger())
 
     def _check_ledger(self, ledger: Mapping[tuple[str, int, str], LedgerLine]) -> Audit:
         positions = self._sources()
         accounts = self._check_accounts(ledger, positions, self._count_records(ledger, positions))
-        return Audit(tuple(accounts), split_topics=self._split_topics())
-
-    def _audit_pipelines(self, rows: RowAuditOptions) -> Audit:
-        arguments = self._report, self._partitions
-        names = [pipeline.name for pipeline in self._pipelines]
-        audit = self._catalog.load_facet(AuditFacet).audit_rows(self._settings, self._catalog, names, *arguments, rows)
-        if not self._views:
-            return audit
-        of_views = Auditor(self._settings, self._catalog, [view.name for view in self._views], *arguments)
-        return audit.with_ledger_of(of_views.audit_ledger())
-
-    def _split_topics(self) -> tuple[SplitTopic, ...]:
-        """Return the topics with split keys that the checkpoints show."""
-        worker = self._settings.worker.model_copy(update={"pipelines": self._names})
-        settings = self._settings.model_copy(update={"worker": worker})
-        return tuple(find_split_topics(settings, self._catalog))
+        return Audit(tuple(accounts))
 
     def _sources(self) -> dict[tuple[str, int], GroupPosition]:
         return {(p.topic, p.partition): p for p in self._positions(self._topics) if p.partition in self._partitions}
@@ -185,7 +158,7 @@ class Auditor:
         names = self._names
         worker = self._settings.worker.model_copy(update={"pipelines": names})
         lines = read_ledger(self._settings.model_copy(update={"worker": worker}), self._catalog, self._partitions)
-        ledger = {(n.topic, n.partition, n.pipeline): n for n in lines if (n.topic, n.pipeline) in self._readers}
+        ledger = {(n.topic, n.partition, n.name): n for n in lines if (n.topic, n.name) in self._readers}
         if not ledger and self._partitions != EVERY_PARTITION:
             raise AuditError(
                 f"group {worker.group} has no checkpoint of {names} in these partitions",
@@ -198,8 +171,8 @@ class Auditor:
             )
         return ledger
 
-    def _positions(self, topics: Iterable[str], group: str | None = None) -> list[GroupPosition]:
-        return self._progress.positions(group or self._settings.worker.group, topics)
+    def _positions(self, topics: Iterable[str]) -> list[GroupPosition]:
+        return self._progress.positions(self._settings.worker.group, topics)
 
     def _count_records(
         self, ledger: Mapping[tuple[str, int, str], LedgerLine], positions: Mapping[tuple[str, int], GroupPosition]
@@ -226,10 +199,10 @@ class Auditor:
 
     def _find_seed_offset(self, line: LedgerLine) -> int:
         """Return the offset at which a view has begun with the stored table or in the shuffle topic, or else 0."""
-        start = self._shuffle_starts.get(line.pipeline)
+        start = self._shuffle_starts.get(line.name)
         if start is not None and start.topic == line.topic and line.partition < len(start.offsets):
             return start.offsets[line.partition]
-        rebuild = self._deployment.rebuilds.get(line.pipeline)
+        rebuild = self._deployment.rebuilds.get(line.name)
         for table in rebuild.inputs if rebuild else ():
             if table.seed and table.topic == line.topic and line.partition < len(table.first_offsets):
                 return table.first_offsets[line.partition]
@@ -241,7 +214,7 @@ class Auditor:
         positions: Mapping[tuple[str, int], GroupPosition],
         present: Mapping[tuple[str, int, int], int],
     ) -> list[AuditedLine]:
-        late, dead = self._side_topics()
+        dead = self._read_dead_letters()
         task_logs = self._read_task_logs(ledger, positions, dead)
         lines = []
         for source, name in self._readers:
@@ -250,7 +223,7 @@ class Auditor:
                     continue
                 line = ledger.get((topic, partition, name))
                 if line is not None and (task_log := task_logs.get((topic, partition))):
-                    lines.append(self._check_task(line, position, task_log, late[topic], dead[topic]))
+                    lines.append(self._check_task(line, position, task_log, dead[topic]))
                     continue
                 covered = line.covered if line else position.begin
                 seeded = present.get((topic, partition, self._find_seed_offset(line)), 0) if line else 0
@@ -262,7 +235,6 @@ class Auditor:
                         (topic, partition, name),
                         line,
                         account,
-                        late[topic].count(name, partition, covered),
                         dead[topic].count(name, partition, covered, shared=self._deployment.generation(name) > 0),
                     )
                 )
@@ -272,7 +244,7 @@ class Auditor:
         self,
         ledger: Mapping[tuple[str, int, str], LedgerLine],
         positions: Mapping[tuple[str, int], GroupPosition],
-        dead: Mapping[str, SideTopicOffsets],
+        dead: Mapping[str, DeadLetterOffsets],
     ) -> dict[tuple[str, int], TaskLog]:
         lines = [line for line in ledger.values() if self._plans[line.topic].is_routed]
         if not lines:
@@ -282,7 +254,7 @@ class Auditor:
         for line in lines:
             place = (line.topic, line.partition)
             if place not in logs:
-                logs[place] = TaskLog(generations.get(place, 0), {}, dead[line.topic].unite_pipelines())
+                logs[place] = TaskLog(generations.get(place, 0), {}, dead[line.topic].unite_views())
             logs[place].counts |= {self._find_seed_offset(line): 0, line.covered: 0}
         total = sum(max(max(log.counts) - positions[place].begin, 0) for place, log in logs.items())
         meter = ProgressMeter(self._report, "tasks", "offsets", total)
@@ -292,10 +264,10 @@ class Auditor:
         return logs
 
     def _check_task(
-        self, line: LedgerLine, position: GroupPosition, log: TaskLog, late: SideTopicOffsets, dead: SideTopicOffsets
+        self, line: LedgerLine, position: GroupPosition, log: TaskLog, dead: DeadLetterOffsets
     ) -> AuditedLine:
         """Dead letters name a record of the table's topic, so only the packs show which task has counted them."""
-        name = line.pipeline
+        name = line.name
         uncountable = (min(position.begin, line.covered) << SLOT_BITS) + log.former_records
         seeded = log.counts[self._find_seed_offset(line)]
         dead_count = sum(
@@ -306,16 +278,13 @@ class Auditor:
             (line.topic, line.partition, name),
             line,
             LogAccount(position.begin, position.end, line.covered, log.counts[line.covered], seeded, uncountable),
-            late.count(name, line.partition, line.covered),
-            SideTopicCount(dead.topic, dead_count, dead.cut, shared=self._deployment.generation(name) > 0),
+            DeadLetterCount(dead.topic, dead_count, dead.cut, shared=self._deployment.generation(name) > 0),
         )
 
-    def _side_topics(self) -> tuple[dict[str, SideTopicOffsets], dict[str, SideTopicOffsets]]:
-        of_late = {t: self._positions([self._plans[t].late_topic]) for t in self._topics}
+    def _read_dead_letters(self) -> dict[str, DeadLetterOffsets]:
         of_dead = {t: self._positions([self._plans[t].dead_letter_topic]) for t in self._topics}
-        total = sum(p.end - p.begin for found in (*of_late.values(), *of_dead.values()) for p in found)
-        meter = ProgressMeter(self._report, "side topics", "records", total)
-        late = {t: self._log.late(self._plans[t].late_topic, of_late[t], self._deployment, meter) for t in self._topics}
+        total = sum(p.end - p.begin for found in of_dead.values() for p in found)
+        meter = ProgressMeter(self._report, "dead letters", "records", total)
         dead = {t: self._log.dead_letters(self._plans[t], of_dead[t], meter) for t in self._topics}
         meter.finish()
-        return late, dead
+        return dead

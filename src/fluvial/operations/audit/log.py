@@ -14,13 +14,12 @@ from fluvial.base.diagnostics.progress import ProgressMeter
 from fluvial.base.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
 from fluvial.base.transport.admin import kafka_errors
 from fluvial.base.transport.connection import librdkafka_config
-from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, RECEIVE_STAGE, ROW_TOO_LARGE, named_pipelines
-from fluvial.base.transport.deployment import DeploymentRecord
+from fluvial.base.transport.dead_letters import EXPRESSION_ERROR, RECEIVE_STAGE, ROW_TOO_LARGE, list_named_readers
 from fluvial.base.transport.drivers import open_consumer
 from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 from fluvial.base.transport.groups import GroupPosition
 from fluvial.base.transport.registry import open_registry
-from fluvial.deployment.ledger.balance import SideTopicCount
+from fluvial.deployment.ledger.balance import DeadLetterCount
 from fluvial.errors import AuditError
 from fluvial.operations.audit.plain_reading import (
     KafkaMessage,
@@ -33,22 +32,12 @@ from fluvial.operations.audit.plain_reading import (
 from fluvial.settings import RegistrySettings, Settings
 from fluvial.stream_apps.plan.plans import TopicPlan
 
-# The fields of late events and dead letters that an audit needs. The others are skipped.
-_LATE = parse(
-    {
-        "type": "record", "name": "LateEvent", "namespace": "fluvial",
-        "fields": [
-            {"name": "pipeline", "type": "string"}, {"name": "source_topic", "type": "string"},
-            {"name": "source_partition", "type": "int"}, {"name": "source_offset", "type": "long"},
-            {"name": "generation", "type": "int"},
-        ],
-    }
-)  # fmt: skip
+# The fields of dead letters that an audit needs. The others are skipped.
 _DEAD = parse(
     {
         "type": "record", "name": "DeadLetter", "namespace": "fluvial",
         "fields": [
-            {"name": "payload", "type": ["null", "bytes"], "default": None}, {"name": "topic", "type": "string"},
+            {"name": "topic", "type": "string"},
             {"name": "partition", "type": "int"}, {"name": "offset", "type": "long"}, {"name": "stage", "type": "string"},
             {"name": "error_type", "type": "string"}, {"name": "error_message", "type": "string"},
         ],
@@ -57,29 +46,29 @@ _DEAD = parse(
 
 
 @dataclass(slots=True)
-class SideTopicOffsets:
-    """Distinct late events or dead letters of a topic: source offsets by pipeline and partition."""
+class DeadLetterOffsets:
+    """The distinct dead letters of a topic: source offsets by view and partition."""
 
     topic: str
     cut: bool
     offsets: dict[tuple[str, int], set[int]] = field(default_factory=lambda: defaultdict(set))
 
-    def unite_pipelines(self) -> dict[int, set[int]]:
-        """Return the offsets of all pipelines, by partition."""
+    def unite_views(self) -> dict[int, set[int]]:
+        """Return the offsets of all views, by partition."""
         united: dict[int, set[int]] = defaultdict(set)
         for (_, partition), offsets in self.offsets.items():
             united[partition] |= offsets
         return united
 
-    def count(self, name: str, partition: int, covered: int, *, shared: bool = False) -> SideTopicCount:
-        """Return the number of records before ``covered``; see `SideTopicCount`."""
-        return SideTopicCount(
+    def count(self, name: str, partition: int, covered: int, *, shared: bool = False) -> DeadLetterCount:
+        """Return the number of records before ``covered``; see `DeadLetterCount`."""
+        return DeadLetterCount(
             self.topic, sum(o < covered for o in self.offsets.get((name, partition), ())), self.cut, shared
         )
 
 
 def _schemas(settings: RegistrySettings) -> SchemaById:
-    """Return a function that loads writer schemas by id, in the oracle's form, and caches them."""
+    """Return a function that loads writer schemas by id, without logical types, and caches them."""
 
     @cache
     def schema(number: int | UUID) -> Any:
@@ -103,17 +92,12 @@ class AuditReader:
         self._connection: Mapping[str, Any] = librdkafka_config(settings.kafka) | {
             "group.id": settings.kafka.id("oracle")
         }
-        self.schemas = _schemas(settings.registry)
+        self._schemas = _schemas(settings.registry)
         self._is_stopped = False
 
     def stop(self) -> None:
         """Let the reading in another thread fail soon, because nobody waits for its result."""
         self._is_stopped = True
-
-    @cached_property
-    def erased(self) -> ErasedOffsets:
-        """All erased records that the log still has."""
-        return read_erased(self._settings.kafka)
 
     @cached_property
     def _ignored(self) -> ErasedOffsets:
@@ -151,30 +135,17 @@ class AuditReader:
         meter.add(max(until - last_offset, 0))
         return count
 
-    def late(
-        self, topic: str, positions: list[GroupPosition], deployment: DeploymentRecord, meter: ProgressMeter
-    ) -> SideTopicOffsets:
-        """Return the late events of the current generations, by pipeline and source partition."""
-        offsets = SideTopicOffsets(topic, any(p.begin > 0 for p in positions))
-        for position in positions:
-            for message in self.messages(position.topic, position.partition, position.begin, position.end):
-                meter.add()
-                late = self._decoded(message.value(), _LATE)
-                if late is not None and late["generation"] == deployment.generation(late["pipeline"]):
-                    offsets.offsets[late["pipeline"], late["source_partition"]].add(late["source_offset"])
-        return offsets
+    def dead_letters(self, plan: TopicPlan, positions: list[GroupPosition], meter: ProgressMeter) -> DeadLetterOffsets:
+        """Return the workers' dead letters of a topic, by view and source partition. Repeated ones count once.
 
-    def dead_letters(self, plan: TopicPlan, positions: list[GroupPosition], meter: ProgressMeter) -> SideTopicOffsets:
-        """Return the workers' dead letters of a topic, by pipeline and source partition. Repeated ones count once.
-
-        Rows that a sink of raw events could not write are excluded, because the worker has counted them as events. So are
-        the rows that views leave out, and MQTT messages, which no worker has seen.
+        Rows that views leave out, or that a sink could not write, are excluded, because the worker has counted their events.
+        So are MQTT messages, which no worker has seen.
         """
-        offsets = SideTopicOffsets(plan.dead_letter_topic, any(p.begin > 0 for p in positions))
+        offsets = DeadLetterOffsets(plan.dead_letter_topic, any(p.begin > 0 for p in positions))
         for position in positions:
             for message in self.messages(position.topic, position.partition, position.begin, position.end):
                 meter.add()
-                dead = self._decoded(message.value(), _DEAD)
+                dead = self._decode_letter(message.value())
                 if (
                     dead is None
                     or dead["topic"] != plan.origin_topic
@@ -182,32 +153,15 @@ class AuditReader:
                 ):
                     continue
                 if dead["stage"] not in (RECEIVE_STAGE, "process", "write"):
-                    for name in named_pipelines(dead["error_message"]) or [step.owner for step in plan.steps]:
+                    for name in list_named_readers(dead["error_message"]) or [step.owner for step in plan.steps]:
                         offsets.offsets[name, dead["partition"]].add(dead["offset"])
         return offsets
 
-    def rows(self, positions: list[GroupPosition], schema: Any) -> Iterator[Mapping[str, Any]]:
-        """Yield the result rows between each position's ``begin`` and ``end``, with the schema's fields."""
-        for position in positions:
-            for message in self.messages(position.topic, position.partition, position.begin, position.end):
-                row = self._decoded(message.value(), schema)
-                if row is not None:
-                    yield row
-
-    def dead_rows(self, positions: list[GroupPosition], schema: Any) -> Iterator[Mapping[str, Any]]:
-        """Yield the result rows in a result topic's dead letters; payloads that cannot be decoded are skipped."""
-        for position in positions:
-            for message in self.messages(position.topic, position.partition, position.begin, position.end):
-                dead = self._decoded(message.value(), _DEAD)
-                row = self._decoded(dead["payload"], schema) if dead else None
-                if row is not None:
-                    yield row
-
-    def _decoded(self, value: bytes | None, reader: Any) -> Mapping[str, Any] | None:
+    def _decode_letter(self, value: bytes | None) -> Mapping[str, Any] | None:
         if value is None:
             return None
         try:
-            return unframed(value, self.schemas, reader)
+            return unframed(value, self._schemas, _DEAD)
         except RegistryUnreachableError as e:
             raise AuditError(str(e), hint="check the registry with `fluvial status`") from None
         except Exception:  # noqa: BLE001 (a record of another kind)

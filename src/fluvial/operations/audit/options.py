@@ -25,10 +25,8 @@ class AuditSelection:
 
 @dataclass(frozen=True, slots=True)
 class RowAuditOptions:
-    """Options for comparing rows: which ones, how to read them, how many differences to report, how long to wait."""
+    """Options for comparing rows: which ones, how many differences to report, how long to wait."""
 
     selection: AuditSelection = field(default_factory=AuditSelection)
-    consistency: str = "LOCAL_QUORUM"
-    replicas: bool = False
     limit: int = 20
     wait_seconds: float = 30.0

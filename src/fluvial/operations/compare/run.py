@@ -87,8 +87,6 @@ def _require_view(catalog: Catalog, name: str) -> None:
     if name in names:
         return
     hint = f"name one of {', '.join(names)}" if names else "set worker.declarations to the edited files"
-    if name in catalog.results:
-        hint = "for a pipeline, also give the suffix of a side table, as in `fluvial replay --into`"
     raise PipelineError(f"no view is called {name[:100]!r}", hint=hint)
 
 
@@ -211,7 +209,9 @@ class _EditComparison:
             return
         self.have_workers_caught_up = DeployedProgress(self._settings, self._catalog, deployed).wait()
         if self._stored.has_table(ALERTS_TABLE):
-            self._active_alerts = {view.name: read_active_alerts(self._stored, view.name) for view in deployed}
+            self._active_alerts = {
+                view.name: read_active_alerts(self._stored, view.declared.rule_name) for view in deployed
+            }
         for published in self._published.values():
             published.note_changes()
 

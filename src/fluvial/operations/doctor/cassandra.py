@@ -14,7 +14,6 @@ from fluvial.deployment.provision.tables import TableDefinitions, ensure_keyspac
 from fluvial.operations.doctor.advice import Advice, check_skew, convert_findings
 from fluvial.operations.doctor.configuration import loopback
 from fluvial.settings import Settings
-from fluvial.sinks.scans import table_lifetimes
 from fluvial.stream_apps.plan.graph import Catalog
 
 
@@ -65,9 +64,7 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
                 "quorums cannot be reached", "add nodes, or lower the replication factor",
             )  # fmt: skip
         existing = table_sizes(session, keyspace)
-        present = [p for p in catalog.engine.pipelines if p.table.name in existing]
-        specs = [catalog.results[p.name].spec for p in present]
-        specs += [catalog.results[view.name].spec for view in catalog.views if view.name in existing]
+        specs = [catalog.results[view.name].spec for view in catalog.views if view.name in existing]
         tables = TableDefinitions(session, keyspace)
         comparisons = [ensure_keyspace(session, settings.cassandra)]
         comparisons += [verify_table(tables, spec) for spec in specs]
@@ -77,18 +74,15 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 def check_readability(session: Any, settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return the declared tables of which Cassandra refuses to read a sample. Blocking."""
-    lifetimes = {
-        **table_lifetimes(catalog.engine.pipelines, settings.sink),
-        **{view.name: None for view in catalog.views},
-    }
+    names = {view.name for view in catalog.views}
     for table in describe_tables(session, settings.cassandra.keyspace):
-        failure = find_read_failure(session, table, lifetimes[table.name]) if table.name in lifetimes else None
+        failure = find_read_failure(session, table) if table.name in names else None
         if failure and failure.is_recoverable:
             consequence = "fluvial reads it in smaller ranges, which is slower; other CQL clients must do the same"
             yield Advice("warning", "tables", f"a plain CQL scan of {table.name} fails", consequence, TOMBSTONES_HINT)
         elif failure:
             problem = f"Cassandra table {table.name} cannot be read: {failure.error}"
-            yield Advice("error", "tables", problem, "queries, replays and rebuilds of it fail", TOMBSTONES_HINT)
+            yield Advice("error", "tables", problem, "queries and rebuilds of it fail", TOMBSTONES_HINT)
 
 
 def replicas_for(level: str, replication: int) -> int:

@@ -56,7 +56,7 @@ def _check_kafka_settings(settings: Settings) -> Iterator[Advice]:
     if 0 <= kafka.retention_hours < 24:
         yield Advice(
             "warning", "settings", f"kafka.retention_hours is {kafka.retention_hours}",
-            "pipelines and sinks that are stopped for longer miss records", "set at least 72 (a weekend)",
+            "sinks that are stopped for longer miss records", "set at least 72 (a weekend)",
         )  # fmt: skip
 
 
@@ -66,7 +66,7 @@ def _check_cassandra_settings(settings: Settings) -> Iterator[Advice]:
     if cassandra.replication_factor == 1:
         yield Advice(
             "note" if here else "warning", "settings", "cassandra.replication_factor is 1",
-            "if a node is lost, so are its rows, until a replay recomputes them", "in production, use three nodes, and unset it",
+            "if a node is lost, so are its rows, until they are written again", "in production, use three nodes, and unset it",
         )  # fmt: skip
     if not here and cassandra.username is None:
         yield Advice(

@@ -33,18 +33,17 @@ def check_saved_rows(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 
 def check_functions(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
-    """Return the views and pipelines whose checkpoints would not show every edit of their Python code. Blocking."""
+    """Return the views whose checkpoints would not show every edit of their Python code. Blocking."""
     from fluvial.deployment.monitoring.untracked_definitions import find_untracked_definitions, read_current_manifests
 
-    partitions = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).find_partition_counts(list(catalog.plans()))
-    if names := find_untracked_definitions(catalog, partitions, read_current_manifests(settings)):
+    if names := find_untracked_definitions(catalog, read_current_manifests(settings)):
         yield Advice(
             "warning",
             "functions",
             f"the checkpoints of {', '.join(names)} do not cover the classes and objects that functions use",
             "releases up to 0.4 missed edits of these, so rows may be those of former code",
             "edit nothing until workers of this release have run. If you made such an edit before, "
-            "then raise the function's `version`, or rebuild the pipeline",
+            "then raise the function's `version`, or rebuild the view",
         )
 
 

@@ -1,6 +1,6 @@
 """Erasing everything that is stored under one id, such as an author or a sensor: `fluvial erase`.
 
-Rows of tables are deleted (`tables`) and archives are rewritten. Kafka cannot delete single records, so those with the id
+Alerts are deleted (`alerts`) and archives are rewritten. Kafka cannot delete single records, so those with the id
 (`topics`) are added to the list in `fluvial.base.transport.erased`, and reported with the date of their deletion (`remaining`).
 Workers erase the id from stored tables and views: see `fluvial.operations.erase.views`.
 """

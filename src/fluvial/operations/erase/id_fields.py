@@ -7,7 +7,6 @@ from uuid import UUID
 
 from fluvial.errors import FluvialError
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.lineage import upstream_topics
 
 _INTEGER_TYPES = re.compile("U?(TINYINT|SMALLINT|INTEGER|BIGINT)")
 
@@ -18,7 +17,7 @@ class ErasureError(FluvialError):
 
 def require_id_field(catalog: Catalog, name: str, column_types: Collection[str] = ()) -> None:
     """Raise an `ErasureError` unless a field can have ids. ``column_types`` are those that it has in stored tables."""
-    key_fields = _list_key_fields(catalog)
+    key_fields = {topic.key for topic in catalog.event_topics.values() if topic.key}
     if name in key_fields or any(map(is_id_type, column_types)):
         return
     if not catalog.tables:
@@ -32,16 +31,6 @@ def require_id_field(catalog: Catalog, name: str, column_types: Collection[str] 
             f"column {name} has the type {min(column_types)}, but ids are texts, UUIDs or integers", hint=hint
         )
     raise ErasureError(f"no table has the column {name}, and no event topic has that record key", hint=hint)
-
-
-def _list_key_fields(catalog: Catalog) -> set[str]:
-    """Return the record keys, and the key fields of pipelines whose events have none."""
-    fields = {topic.key for topic in catalog.event_topics.values() if topic.key}
-    without_key = {name for name, topic in catalog.event_topics.items() if not topic.key}
-    for pipeline in catalog.engine.pipelines:
-        if without_key.intersection(upstream_topics(pipeline, catalog.engine.pipelines)):
-            fields.update(pipeline.key)
-    return fields
 
 
 def is_id_type(sql_type: str) -> bool:

@@ -14,14 +14,11 @@ from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
 
 # Kafka's default, for services that do not show the setting.
 SEGMENT_MS = 7 * 86_400_000
-UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
-UNTIL_REDECLARED = f"their pipelines are declared again, {UNTIL_REPROCESSING}"
 INDEFINITELY = "indefinitely: the topic has no retention"
 UNTIL_DELETED = "you delete these files"
 UNTIL_DECLARED = "it is declared again and this command is repeated, or `fluvial apply --drop-removed`"
 UNTIL_INCLUDED = "this command has run with settings that include it"
 UNTIL_APPLIED = "`fluvial apply` has finished, and this command is repeated"
-UNTIL_COMPACTION = "its next compaction, about a day after the erasure; in the memory of workers, their restart"
 UNTIL_CLEARED = "`nodetool clearsnapshot` on each node, or the end of auto_snapshot_ttl"
 _UNTIL_BY_SCHEME = {
     "gs": "the end of the bucket's soft delete (seven days by default), and of any versioning",

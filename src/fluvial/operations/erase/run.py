@@ -5,31 +5,28 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 
 from fluvial.base.archive.erasing import count_archived, erase_archived
 from fluvial.base.archive.reader import Place
-from fluvial.base.cassandra import DRIVER_ERRORS, cassandra_errors, connected
+from fluvial.base.cassandra import cassandra_errors, connected
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress, no_report
 from fluvial.base.formats.columnar.records import I64, RecordColumns
 from fluvial.base.formats.division import remove_division_number
-from fluvial.base.query import describe_table, describe_tables
-from fluvial.base.query.tables import CATALOGUE, no_answer
-from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.tables import CATALOGUE, FORMER_CATALOGUE, stored_layouts
 from fluvial.base.transport.admin import existing_topics, partition_counts
-from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.erased import (
     ERASED_TOPIC,
     NOTHING_ERASED,
-    ErasedWindows,
     read_erased,
     read_outdated,
     select_records,
     store_erased,
     without_erased,
 )
-from fluvial.base.transport.messages import write_records
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.registry import open_registry
@@ -41,21 +38,16 @@ from fluvial.deployment.provision.topics import (
     required_retentions,
 )
 from fluvial.deployment.snapshots.kept_erasures import ErasureScope
+from fluvial.operations.erase.alerts import StoredAlerts
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
-from fluvial.operations.erase.engine import EraseFacet
 from fluvial.operations.erase.id_fields import ErasureError, as_sql_values, require_id_field
 from fluvial.operations.erase.remaining import (
-    UNTIL_COMPACTION,
-    UNTIL_REDECLARED,
-    UNTIL_REPROCESSING,
     Found,
     Remaining,
-    date_text,
     describe_trimming,
     list_server_copies,
     remaining_in_topics,
 )
-from fluvial.operations.erase.tables import ErasedTableRows, ExpectedRows, SubjectTables
 from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics
 from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows
 from fluvial.operations.erase.views.run import ViewErasure
@@ -63,20 +55,16 @@ from fluvial.producers.convert.privacy import has_pseudonyms, stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.settings import Settings
-from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.log.sources import TopicSource
-from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.lineage import upstream_topics
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.plan.views.step import TableStep
 
 # A mark takes up to 45 bytes for each, and must fit into one record of a table's topic.
 MAX_STORED_IDS = 20_000
+_SERVICE_TABLES = (ALERTS_TABLE, CATALOGUE, FORMER_CATALOGUE, "schema_migrations", "store_marks")
 
 
 class Erasure:
@@ -116,24 +104,16 @@ class Erasure:
         self._topics = searched_topics(catalog, name)
         self._erased_before = NOTHING_ERASED
         self._outdated_before = OffsetBitmaps()
-        self._deployment = DeploymentRecord(settings.worker.generation)
         self._offsets: dict[PartitionId, list[I64]] = defaultdict(list)
         # Also by records that were erased before.
         self._topics_with_id: set[str] = set()
         self._event_offsets: dict[PartitionId, I64] = {}
         self._existing_topics: frozenset[str] = frozenset()
-        self._ids_in_use: set[bytes] = set()
-        self._expected = ExpectedRows(name)
-        self._tables: list[ErasedTableRows] = []
         self._unsearched_tables: list[str] = []
+        self._has_alerts = False
         self._archived: list[tuple[Place, str]] = []
-        # The record keys of its versions, by the topic of each lookup.
-        self._version_keys: dict[str, list[str]] = defaultdict(list)
         self._searched: dict[str, Mapping[int, tuple[int, int]]] = {}
         self._views = ViewErasure(settings, catalog, self._subject, self._archives, self._stored)
-        self._aggregates = catalog.load_facet(EraseFacet).new_aggregate_erasure(
-            settings, catalog, self._subject, self._archives
-        )
         self._has_views = bool(catalog.tables)
 
     def _list_stored_ids(self, name: str, values: Collection[str]) -> frozenset[str]:
@@ -173,12 +153,10 @@ class Erasure:
         with self._matchers() as matchers:
             places = [
                 *self._find_in_kafka(matchers, report),
-                *self._find_in_tables(report),
+                self._find_in_cassandra(report),
                 *(self._views.find(self._searched, self._topics_with_id, report) if self._has_views else ()),
                 *self._find_in_archives(matchers, report),
             ]
-        shortened = [topic for topic, bounds in self._searched.items() if any(first for first, _ in bounds.values())]
-        places += self._aggregates.find(self._topics_with_id, shortened)
         return [place for place in places if place.count]
 
     def require_possible(self) -> None:
@@ -204,15 +182,12 @@ class Erasure:
             for partition, arrivals in self._views.mark(matchers):
                 self._offsets[partition].append(np.setdiff1d(arrivals, self._erased_before.get(partition, ())))
         self._event_offsets |= self._views.event_numbers
-        for topic, keys in self._version_keys.items():
-            write_records(kafka, topic, dict.fromkeys(keys))
-        # Replays and rebuilds take a generation, and then read this list. An erasure writes the list, and then reads their
-        # generations. So each of them either ignores the records, or writes below the tombstones.
+        # Rebuilds take a generation, and then read this list. An erasure writes the list, and then reads their generations.
+        # So each of them either ignores the records, or writes below the tombstones.
         offsets = {place: np.unique(np.concatenate(parts)) for place, parts in self._offsets.items()}
         store_erased(kafka, offsets, self._settings.worker.generation, views=self._views.read_generations())
-        self._deployment = read_deployment(self._settings)
-        store_erased(kafka, NOTHING_ERASED, self._settings.worker.generation, self._delete_rows(report))
-        self._aggregates.erase(max(self._settings.clients.now_ms(), self._expected.newest_ms))
+        if self._has_alerts:
+            self._delete_alerts()
 
     @property
     def marked_tables(self) -> list[str]:
@@ -272,14 +247,6 @@ class Erasure:
         if has_alerts:
             self._delete_alerts()
 
-    def _delete_alerts(self) -> None:
-        cassandra = self._settings.cassandra
-        with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
-            tables = SubjectTables(session, self._subject, self._catalog.select_results())
-            lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.engine.pipelines, self._settings.sink))
-            if rows := tables.find(describe_table(session, cassandra.keyspace, ALERTS_TABLE), lifetime):
-                tables.delete(rows, rows.newest_ms, self._generation_of(ALERTS_TABLE))
-
     @property
     def may_be_unfinished(self) -> bool:
         """Whether Kafka has records of the id. Even if all are listed as erased, that run may have ended before the tables."""
@@ -292,22 +259,14 @@ class Erasure:
             TransportError: Kafka does not answer.
         """
         now_ms = self._settings.clients.now_ms()
-        with_id = [topic for topic in self._topics if topic.name in self._topics_with_id]
-        published_ms = {topic.name: now_ms for topic in with_id if not topic.lookup_field}
-        published_ms |= dict.fromkeys(self._topics_of_open_windows(), now_ms + self._longest_open_ms())
-        open_ms = self._aggregates.open_ms
-        for name in self._aggregates.list_topics():
-            if name in self._existing_topics:
-                published_ms[name] = now_ms + open_ms
+        published_ms = {topic.name: now_ms for topic in self._topics if topic.name in self._topics_with_id}
+        published_ms |= dict.fromkeys(self._list_legacy_topics(), now_ms)
         places = [
             *remaining_in_topics(self._settings.kafka, published_ms),
-            *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),
-            *self._list_checkpoints_of_pipelines(),
             *(one for one in dict.fromkeys(self._views.remaining(now_ms)) if one.place not in published_ms),
             *self._stored.list_undeclared(),
-            *self._aggregates.remaining(),
             *(
-                Remaining(f"column {self._subject.field} of {name}", "its rows expire, or you erase them by their key")
+                Remaining(f"Cassandra table {name}, which no view writes", "you delete its rows with CQL, or drop it")
                 for name in self._unsearched_tables
             ),
             *find_missing_archives(self._archives),
@@ -329,36 +288,18 @@ class Erasure:
             for one in places
         ]
 
-    def _list_checkpoints_of_pipelines(self) -> list[Remaining]:
-        """List the checkpoints of pipelines. They keep the names of keys whose records have expired, so they may have the id."""
-        topic = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
-        if self._catalog.engine.pipelines:
-            return [Remaining(topic, UNTIL_REPROCESSING)]
-        has_pipelines = any(
-            not name.startswith(TABLE_PREFIX)
-            and SELECT_OF + name not in stored.manifest.values.get("declared", {}).get(name, {})
-            for checkpoints in read_all_checkpoints(self._settings)
-            for stored in checkpoints.complete()
-            for name in stored.manifest.values["components"]
-        )
-        return [Remaining(topic, UNTIL_REDECLARED)] if has_pipelines else []
-
-    def repeat_after(self) -> str | None:
-        """Return the date after which to erase again, if windows that are open can lead to records that nothing ignores."""
-        result_topics = {pipeline.result_topic for pipeline in self._catalog.engine.pipelines}
-        result_topics -= {table.topic for view in self._catalog.views for table in view.tables.values()}
-        if not self._offsets or result_topics.issuperset(self._topics_of_open_windows()):
-            return None
-        return date_text(self._settings.clients.now_ms() + self._longest_open_ms())
+    def _list_legacy_topics(self) -> list[str]:
+        """Return the topics in which releases up to 0.6 have kept copies of late events. Nothing reads them any more."""
+        names = (f"{topic.name}.late" for topic in self._topics if topic.name in self._catalog.event_topics)
+        return [name for name in names if name in self._existing_topics]
 
     @contextmanager
     def _matchers(self) -> Iterator[dict[str, RecordMatcher]]:
         with open_registry(self._settings.registry) as registry:
-            pipelines = self._catalog.select_results()
             observers = {topic: versions.add_events for topic, versions in self._views.earlier_versions.items()}
             yield {
                 topic.name: RecordMatcher(
-                    topic, self._subject, pipelines, registry, self._event_offsets, observers.get(topic.name)
+                    topic, self._subject, self._catalog.views, registry, self._event_offsets, observers.get(topic.name)
                 )
                 for topic in self._topics
             }
@@ -387,9 +328,6 @@ class Erasure:
         records = select_records(records, np.flatnonzero(matcher.in_records(records)))
         if len(records):
             self._topics_with_id.add(records.topic)
-            topic = matcher.topic
-            if not (topic.lookup_field or topic.wraps or topic.has_reports or topic.is_alerts or topic.view_fields):
-                self._add_windows(matcher, records)
             if self._has_views and records.topic in self._catalog.event_topics:
                 place = (records.topic, records.partition)
                 self._event_offsets[place] = np.append(
@@ -399,109 +337,38 @@ class Erasure:
         records = without_erased(records, self._erased_before)
         if len(records) and not matcher.topic.view_fields:  # `finish` lists those, when they are outdated
             self._offsets[records.topic, records.partition].append(records.offset)
-            if matcher.topic.lookup_field:
-                self._version_keys[records.topic] += [
-                    (key or b"").decode(errors="replace") for key in records.key.tolist()
-                ]
         return len(records)
-
-    def _add_windows(self, matcher: RecordMatcher, records: RecordColumns) -> None:
-        events = matcher.decode(records)
-        self._ids_in_use |= matcher.ids_in(events)
-        readers = {pipeline.source: pipeline.event_time for pipeline in self._catalog.engine.pipelines}
-        event_topics = {name: topic.event_time for name, topic in self._catalog.event_topics.items()}
-        readers |= {rekey.topic: rekey.event_time for rekey in self._catalog.engine.rekeys}
-        time_field = (readers | event_topics).get(records.topic, "window_start")
-        is_valid = events.ok
-        if records.topic in event_topics:
-            # An event far in the future has no window, and must not hide the id's rows until then.
-            latest_ms = records.timestamp + int(self._settings.worker.max_ahead_seconds * 1000)
-            is_valid = is_valid & (events.longs(time_field).values <= latest_ms)
-        rows = np.flatnonzero(is_valid)
-        for pipeline in self._catalog.engine.pipelines:
-            topics = {pipeline.result_topic, *upstream_topics(pipeline, self._catalog.engine.pipelines)}
-            topics -= set(pipeline.copy_topics[:-1])  # among both sides of a join, the right one lacks the key
-            if self._subject.field in pipeline.key and records.topic in topics:
-                offsets = records.offset if records.topic == pipeline.source else None
-                if records.topic == pipeline.result_topic:
-                    offsets = events.longs("source_offset").values
-                self._expected.add(pipeline, events.columns, rows, time_field, offsets)
-
-    def _affected_pipelines(self) -> list[PipelineOutline]:
-        """Return the pipelines whose rows are computed from records with the id."""
-        return [
-            p
-            for p in self._catalog.engine.pipelines
-            if self._topics_with_id.intersection(upstream_topics(p, self._catalog.engine.pipelines))
-        ]
-
-    def _topics_of_open_windows(self) -> list[str]:
-        """Return the topics to which workers may still publish the id, when its windows close."""
-        pipelines = [pipeline for pipeline in self._affected_pipelines() if self._subject.field in pipeline.key]
-        topics = {pipeline.result_topic for pipeline in pipelines}
-        topics |= {rekey.topic for rekey in self._catalog.engine.rekeys if rekey.source in topics}
-        has_alerts = any(
-            rule.pipeline == pipeline.name for rule in self._catalog.engine.alerts for pipeline in pipelines
-        )
-        return [
-            topic.name
-            for topic in self._topics
-            if topic.name in self._existing_topics and (topic.name in topics or (topic.is_alerts and has_alerts))
-        ]
-
-    def _longest_open_ms(self) -> int:
-        """Return for how long the windows of a key stay open without further events."""
-        keyed = (pipeline for pipeline in self._catalog.engine.pipelines if self._subject.field in pipeline.key)
-        return max((pipeline.idle_timeout_ms for pipeline in keyed), default=0)
 
     # --- Cassandra
 
-    def _find_in_tables(self, report: ReportProgress) -> Iterator[Found]:
-        cassandra = self._settings.cassandra
-        lifetimes = table_lifetimes(self._catalog.engine.pipelines, self._settings.sink)
-        with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
-            tables = SubjectTables(session, self._subject, self._catalog.select_results())
-            for table in describe_tables(session, cassandra.keyspace):
-                if isinstance(table, ViewQueryTable):
-                    self._has_views = True
-                    continue
-                report(ProgressUpdate("tables", table.name))
-                try:
-                    rows = tables.find(table, lifetime_of(table.name, lifetimes))
-                except DRIVER_ERRORS as e:
-                    raise no_answer(table.name, e) from None
-                if rows is not None:
-                    rows.keys |= self._expected.keys[table.name]
-                    self._tables.append(rows)
-                elif self._subject.field in table.cell_types and table.name not in self._catalog.results:
-                    self._unsearched_tables.append(table.name)
-        yield from (Found(rows.table.name, "rows", rows.count) for rows in self._tables)
-        yield Found(CATALOGUE, "series", sum(len(rows.series) for rows in self._tables))
+    def _find_in_cassandra(self, report: ReportProgress) -> Found:
+        """Return the alerts, and note which other tables there are."""
+        report(ProgressUpdate("tables", ALERTS_TABLE))
+        with self._connect() as session:
+            of_views = stored_layouts(session, session.keyspace)
+            tables = session.cluster.metadata.keyspaces[session.keyspace].tables
+            alerts = StoredAlerts(session).find(self._subject, self._catalog.views)
+        self._has_views = self._has_views or bool(of_views)
+        self._has_alerts = bool(alerts)
+        self._unsearched_tables = [
+            name
+            for name, table in sorted(tables.items())
+            if name not in of_views and name not in _SERVICE_TABLES and self._subject.field in table.columns
+        ]
+        return Found(ALERTS_TABLE, "rows", len(alerts))
 
-    def _delete_rows(self, report: ReportProgress) -> dict[str, ErasedWindows]:
-        """Delete the rows of all tables. Return the same deletions by result topic, for rows that are published later."""
-        cassandra = self._settings.cassandra
-        windows = {}
-        until_ms = max([self._expected.newest_ms, *(rows.newest_ms for rows in self._tables)])
-        result_topics = {pipeline.name: pipeline.result_topic for pipeline in self._catalog.engine.pipelines}
-        with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
-            tables = SubjectTables(session, self._subject, self._catalog.select_results())
-            for rows in self._tables:
-                report(ProgressUpdate("tables", rows.table.name))
-                rows.expect(self._expected.offsets[rows.table.name], self._generation_of(rows.table.name))
-                try:
-                    generation = tables.delete(rows, until_ms, self._generation_of(rows.table.name))
-                except DRIVER_ERRORS as e:
-                    raise no_answer(rows.table.name, e) from None
-                topic = result_topics.get(rows.table.name)
-                if topic in self._topics_of_open_windows() and self._ids_in_use:
-                    windows[str(topic)] = ErasedWindows.of(self._subject.field, self._ids_in_use, until_ms, generation)
-        return windows
+    def _delete_alerts(self) -> None:
+        deployment = read_deployment(self._settings)
+        generation = max(map(deployment.generation, [ALERTS_TABLE, *self._catalog.alert_sources.values()]))
+        with self._connect() as session:
+            alerts = StoredAlerts(session)
+            alerts.delete(alerts.find(self._subject, self._catalog.views), generation)
 
-    def _generation_of(self, table: str) -> int:
-        """Return the highest generation in which workers write a table."""
-        pipelines = [*self._catalog.alert_sources.values()] if table == ALERTS_TABLE else []
-        return max(map(self._deployment.generation, [table, *pipelines]))
+    @contextmanager
+    def _connect(self) -> Iterator[Any]:
+        cassandra = self._settings.cassandra
+        with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+            yield session
 
     # --- archives
 

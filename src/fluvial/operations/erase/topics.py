@@ -33,14 +33,12 @@ from fluvial.base.formats.division import remove_division_number
 from fluvial.base.formats.record_batches import header_values
 from fluvial.base.query import parse_key
 from fluvial.base.transport.dead_letters import RECEIVE_STAGE
-from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
-from fluvial.operations.erase.engine import EraseFacet
+from fluvial.base.transport.erased import NOTHING_ERASED, ErasedOffsets
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.producers.external.erased_ids import list_ids
-from fluvial.stream_apps.declare.alerts import CORRECTION_HEADER, ROW_HEADER
-from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, RIGHT_PREFIX, SOURCE_SUFFIX
+from fluvial.stream_apps.declare.alerts import ROW_HEADER
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, SOURCE_SUFFIX
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
-from fluvial.stream_apps.plan.results import ResultTable
 from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
@@ -140,14 +138,14 @@ class Subject:
         text = (payload + b" " + reason).decode(errors="replace")
         return self.owns_row(payload) or self._words_without_numbers.occur_in(text)
 
-    def owns_alert(self, pipelines: Iterable[ResultTable], pipeline_name: str, key: str) -> bool:
-        """Return whether an alert with this pipeline or view and key text is about the subject."""
-        source = next((pipeline for pipeline in pipelines if pipeline.name == pipeline_name), None)
+    def owns_alert(self, views: Iterable[PlannedView], view_name: str, key: str) -> bool:
+        """Return whether an alert with this view and key text is about the subject."""
+        source = next((view for view in views if view.name == view_name), None)
         if source is None:
             return False
-        if (pipeline_name, key) in self.computed_alerts:
+        if (view_name, key) in self.computed_alerts:
             return True
-        id_names = source.list_id_columns(self.field)
+        id_names = id_columns_of_view(source, self.field)
         return any(
             name in id_names and part in self.ids for name, part in zip(source.key, parse_key(key), strict=False)
         )
@@ -160,10 +158,9 @@ class SearchedTopic:
     Attributes:
         name: its full name.
         schema: the Avro schema with which its values are read.
-        is_keyed_by_id: whether a record key can be the id. That also finds ticks, and records that cannot be decoded.
+        is_keyed_by_id: whether a record key can be the id. That also finds records that cannot be decoded.
         is_alerts: whether its values are alerts, whose key or row contains the id.
-        wraps: the topic whose records are the payloads of these late events or dead letters.
-        lookup_field: if these are the versions of a lookup, the field that has the id there.
+        wraps: the topic whose records are the payloads of these dead letters.
         view_fields: if these are the rows of a view, the fields that have the id there.
         has_reports: whether these dead letters include reports of rows that views have left out.
     """
@@ -173,13 +170,12 @@ class SearchedTopic:
     is_keyed_by_id: bool
     is_alerts: bool = False
     wraps: "SearchedTopic | None" = None
-    lookup_field: str = ""
     view_fields: tuple[str, ...] = ()
     has_reports: bool = False
 
 
 def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str] | None = None) -> list[SearchedTopic]:
-    """Return all topics whose records have a field: events, their copies, rows, alerts, late events, dead letters, lookups.
+    """Return all topics whose records have a field: events, rows, alerts and dead letters.
 
     ``column_types`` has its SQL type by stored table. Older records have the field even if it is no longer declared.
     """
@@ -187,11 +183,7 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
     for table_name, sql_type in (column_types or {}).items():
         table_topic = catalog.tables[table_name].topic
         schemas[table_topic] = _with_field(schemas[table_topic], field, sql_type)
-    record_keys: dict[str, tuple[str | None, ...]] = {
-        name: (topic.key,) for name, topic in catalog.event_topics.items()
-    }
-    record_keys |= {rekey.topic: rekey.key for rekey in catalog.engine.rekeys}
-    record_keys |= {pipeline.result_topic: pipeline.key for pipeline in catalog.engine.pipelines}
+    record_keys = {name: topic.key for name, topic in catalog.event_topics.items()}
     topics: dict[str, SearchedTopic] = {}
     views = {view.result_topic: view for view in catalog.views}
     # The dead letters of a view's own shuffle topic outlast its rebuild.
@@ -200,36 +192,27 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
     report_topics = {
         topic
         for view in versions
-        if any(_id_columns(schemas[table.topic], field) for table in view.tables.values())
+        if any(_has_field(schemas[table.topic], field) for table in view.tables.values())
         for topic in list_report_topics(view)
     }
     for topic in catalog.topics_of_all_versions:
-        if topic.role in ("late", "dead-letter"):
-            suffix = LATE_SUFFIX if topic.role == "late" else DEAD_LETTER_SUFFIX
-            wrapped = topics.get(topic.name.removesuffix(suffix)) or _copy_of(topic.name, topics)
+        if topic.role == "dead-letter":
+            wrapped = topics.get(topic.name.removesuffix(DEAD_LETTER_SUFFIX)) or _copy_of(topic.name, topics)
             has_reports = topic.name in report_topics
             if wrapped or has_reports:
-                names = LETTER_FIELDS if topic.role == "dead-letter" else ("payload",)
-                schema = {**topic.schema, "fields": [f for f in topic.schema["fields"] if f["name"] in names]}
+                schema = {**topic.schema, "fields": [f for f in topic.schema["fields"] if f["name"] in LETTER_FIELDS]}
                 is_keyed_by_id = wrapped is not None and wrapped.is_keyed_by_id
                 topics[topic.name] = SearchedTopic(
                     topic.name, schema, is_keyed_by_id, wraps=wrapped, has_reports=has_reports
                 )
         elif topic.role == "alerts":
             topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, is_alerts=True)
-        elif topic.role == "lookup":
-            lookup = catalog.engine.lookups[topic.schema["name"]]
-            joined_on = {
-                other.event_field for p in catalog.engine.pipelines for other in p.join if other.name == lookup.name
-            }
-            if _id_columns(topic.schema, name := lookup.key if field in joined_on else field):
-                topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, lookup_field=name)
         elif view := views.get(topic.name):
             if fields := tuple(view.layout.fields[name] for name in id_columns_of_view(view, field)):
                 topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, view_fields=fields)
-        elif topic.name not in internal_topics and _id_columns(schemas[topic.name], field):
-            topics[topic.name] = SearchedTopic(topic.name, schemas[topic.name], record_keys.get(topic.name) == (field,))
-    if field == "author_id":  # feeds write it, but no pipeline has to read it
+        elif topic.name not in internal_topics and _has_field(schemas[topic.name], field):
+            topics[topic.name] = SearchedTopic(topic.name, schemas[topic.name], record_keys.get(topic.name) == field)
+    if field == "author_id":  # feeds write it, but no table has to read it
         name = catalog.kafka.topic(DELETIONS)
         topics.setdefault(name, SearchedTopic(name, load_schema(DELETION), is_keyed_by_id=True))
     return list(topics.values())
@@ -241,7 +224,7 @@ def list_report_topics(view: PlannedView) -> list[str]:
 
 
 def _with_field(schema: Mapping[str, Any], name: str, sql_type: str) -> Mapping[str, Any]:
-    if _id_columns(schema, name):
+    if _has_field(schema, name):
         return schema
     avro_type = parse_sql_type(sql_type).as_avro(f"{name}_type")
     if SQL_TABLE not in schema and sql_type == "VARCHAR[]":  # only SQL allows null items
@@ -266,7 +249,7 @@ class RecordMatcher:
         self,
         topic: SearchedTopic,
         subject: Subject,
-        pipelines: Collection[ResultTable],
+        views: Collection[PlannedView],
         schemas: SchemaSource,
         event_offsets: ErasedOffsets = NOTHING_ERASED,
         observe: Callable[[EventColumns, Mask], None] | None = None,
@@ -275,17 +258,12 @@ class RecordMatcher:
         self._event_offsets = event_offsets
         self.topic = topic
         self._subject = subject
-        self._ids = [text.encode() for text in subject.ids]
-        self._pipelines = pipelines
-        self._columns = topic.view_fields or _id_columns(topic.schema, topic.lookup_field or subject.field)
+        self._views = views
+        self._columns = topic.view_fields or (subject.field,)
         self._sql_types = {field["name"]: str(field.get(SQL_TYPE)) for field in topic.schema["fields"]}
         self._decoder = Decoder(dict(topic.schema), schemas)
         self._schemas = schemas
-        self._wrapped = RecordMatcher(topic.wraps, subject, pipelines, schemas) if topic.wraps else None
-
-    def decode(self, records: RecordColumns) -> EventColumns:
-        """Return the values of records."""
-        return self._decoder.decode(records)
+        self._wrapped = RecordMatcher(topic.wraps, subject, views, schemas) if topic.wraps else None
 
     def in_records(self, records: RecordColumns) -> Mask:
         """Return which records contain an id of the subject.
@@ -293,7 +271,7 @@ class RecordMatcher:
         Raises:
             RegistryUnavailableError: the registry does not answer.
         """
-        events = self.decode(records)
+        events = self._decoder.decode(records)
         if self._wrapped is not None:
             payloads = replace(records, value=events.spans("payload"), header_start=np.full(len(records), -1))
             matches = self._wrapped.in_records(payloads)
@@ -309,15 +287,10 @@ class RecordMatcher:
             matches = matches | self._in_reports(events)
         if self.topic.name.endswith(DEAD_LETTER_SUFFIX):
             matches = matches | self._in_messages(events)
-        matches = matches & events.ok | self._in_alert_requests(records)
+        matches = matches & events.ok
         if self._observe is not None:
             self._observe(events, matches)
         return matches | self._subject.find_in(records.key) if self.topic.is_keyed_by_id else matches
-
-    def ids_in(self, events: EventColumns) -> set[bytes]:
-        """Return the subject's ids that occur in decoded events or rows."""
-        rows = np.flatnonzero(events.ok)
-        return {text for name in self._columns for text in id_texts(events.columns[name], rows)} & set(self._ids)
 
     def in_archived(self, rows: pa.Table) -> Mask:
         """Return the same for rows of an archive file: raw records, or decoded events or results."""
@@ -345,18 +318,6 @@ class RecordMatcher:
             )
         return matches
 
-    def _in_alert_requests(self, records: RecordColumns) -> Mask:
-        keys = {pipeline.name: pipeline.key for pipeline in self._pipelines}
-        offsets = []
-        rows = np.flatnonzero(records.value.length < 0)
-        # Such requests outlast their pipelines, so the catalog does not tell whether the engine is needed.
-        has_requests = len(rows) > 0 and header_values(records, CORRECTION_HEADER) is not None
-        for offset, pipeline, fields in EraseFacet.load().read_alert_requests(records, rows) if has_requests else ():
-            column = dict(zip(keys.get(pipeline, ()), fields, strict=False)).get(self._subject.field)
-            if column is not None and has_id(column, self._ids).any():
-                offsets.append(offset)
-        return np.isin(records.offset, offsets)
-
     def _in_reports(self, letters: EventColumns) -> Mask:
         matches = has_id(letters.spans("stage"), [b"aggregate"])
         payloads = letters.spans("payload").take(np.flatnonzero(matches)).tolist()
@@ -383,12 +344,12 @@ class RecordMatcher:
             yield next((header["value"] for header in headers if header["name"] == ROW_HEADER), None)
 
     def _in_alert_rows(self, rows: Iterable[bytes | None]) -> Mask:
-        columns = {name for source in self._pipelines for name in source.list_id_columns(self._subject.field)}
+        columns = {name for view in self._views for name in id_columns_of_view(view, self._subject.field)}
         return np.array([row is not None and self._subject.owns_row(row, columns) for row in rows], np.bool_)
 
-    def _in_alerts(self, pipeline_names: list[str], keys: list[str]) -> Mask:
-        alerts = zip(pipeline_names, keys, strict=True)
-        return np.array([self._subject.owns_alert(self._pipelines, *alert) for alert in alerts], np.bool_)
+    def _in_alerts(self, view_names: list[str], keys: list[str]) -> Mask:
+        alerts = zip(view_names, keys, strict=True)
+        return np.array([self._subject.owns_alert(self._views, *alert) for alert in alerts], np.bool_)
 
 
 def has_id(column: Column, ids: Collection[bytes]) -> Mask:
@@ -428,11 +389,8 @@ def _as_binary(column: pa.Array) -> pa.Array:
     return column if pa.types.is_binary(column.type) else column.cast(pa.string()).cast(pa.binary())
 
 
-def _id_columns(schema: Mapping[str, Any], name: str) -> list[str]:
-    """Return the fields of a schema that stand for a field. In what is derived from a join, it may be that of the right side."""
-    is_derived = str(schema.get("namespace")).startswith(("fluvial.join", "fluvial.repartition"))
-    names = (name, RIGHT_PREFIX + name) if is_derived else (name,)
-    return [field["name"] for field in schema["fields"] if field["name"] in names]
+def _has_field(schema: Mapping[str, Any], name: str) -> bool:
+    return any(field["name"] == name for field in schema["fields"])
 
 
 def _texts(column: Spans) -> list[str]:

@@ -18,7 +18,6 @@ from fluvial.deployment.monitoring.inspection.fields import check_copied_fields,
 from fluvial.deployment.monitoring.inspection.parts import check_schemas, check_tables, check_topics, find_lost_registry
 from fluvial.deployment.monitoring.inspection.state import (
     check_changes,
-    check_keys,
     check_notifier,
     check_routers,
     check_stores,
@@ -84,7 +83,7 @@ class Inspector:
                 letter_counts.update(self._letters.count(queues, registry))
             return []
 
-        has_topics = run(missing_parts, "topics", lambda: check_topics(settings, catalog))
+        run(missing_parts, "topics", lambda: check_topics(settings, catalog))
         has_registry = "registry" not in down and run(
             problems, "registry", lambda: find_lost_registry(settings, catalog)
         )
@@ -97,12 +96,10 @@ class Inspector:
             run(problems, "keyspace", lambda: check_keyspace_replicas(settings))
         if has_registry and "cassandra" not in down:
             run(problems, "stores", lambda: check_stores(settings, catalog, max_sampled_tables))
-        if has_registry and has_topics:
-            run(problems, "partitions", lambda: check_keys(settings, catalog))
         run(problems, "partitions", lambda: check_routers(settings, catalog))
         run(problems, "topics", lambda: check_topic_settings(settings, catalog))
         run(problems, "replicas", lambda: check_topic_replicas(settings, catalog))
-        run(problems, "views", lambda: check_changes(settings, catalog, manifests))
+        run(problems, "views", lambda: check_changes(settings, catalog))
         run(problems, "fields", lambda: check_copied_fields(settings, catalog))
         run(problems, "groups", lambda: check_notifier(settings, catalog))
         return Inspection(tuple(problems), tuple(missing_parts), letter_counts)

@@ -70,9 +70,8 @@ def check_tables(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
     keyspace = settings.cassandra.keyspace
     with connected(settings.cassandra, "read") as session:
         existing = table_sizes(session, keyspace)
-    written = [*(pipeline.table.name for pipeline in catalog.engine.pipelines), *(view.name for view in catalog.views)]
+    written = [view.name for view in catalog.views]
     written += ["alerts"] if catalog.alert_sources else []
-    written += ["sensor_readings"] if settings.sink.raw_readings else []
     if missing := [name for name in written if name not in existing]:
         what = f"keyspace {keyspace} lacks the {'tables' if len(missing) > 1 else 'table'} {join_names(missing)}"
         yield Problem(what, APPLY_HINT, "their rows cannot be written or read", "tables", "error")

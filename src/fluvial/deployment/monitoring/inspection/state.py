@@ -1,6 +1,6 @@
-"""Finds lost rows, split keys, unfinished changes, and alerts that nobody sends. All functions block."""
+"""Finds lost rows, unfinished changes, and alerts that nobody sends. All functions block."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.transport.admin import KafkaAdmin
@@ -8,7 +8,6 @@ from fluvial.base.transport.command_lease import find_running_command
 from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.journal import Journal
-from fluvial.deployment.ledger.split_keys import find_split_topics
 from fluvial.deployment.monitoring.observations import Problem
 from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS
@@ -17,11 +16,8 @@ from fluvial.deployment.monitoring.view_health import LATE_SECONDS
 from fluvial.deployment.stores.losses import describe_losses, find_losses
 from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT
 
 _FINISH_HINT = "run `fluvial apply`, unless it is running"
 
@@ -38,14 +34,6 @@ def check_stores(settings: Settings, catalog: Catalog, max_sampled_tables: int) 
             yield Problem(cause, APPLY_HINT, why, "stores", "error")
 
 
-def check_keys(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
-    """Return the topics whose keys have events in several partitions, as of the workers' checkpoints."""
-    for split in find_split_topics(settings, catalog):
-        details = Problem(split.problem, split.remedy, split.cause, "partitions", "error")
-        what = f"{split.topic} has keys with events in several partitions, so rows may lack events"
-        yield Problem(what, "run fluvial doctor", level="error", details=(details,))
-
-
 def check_routers(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
     """Return a problem if tables rely on their producers to keep each key in one partition."""
     if read_deployment(settings).division.is_routed:
@@ -58,39 +46,19 @@ def check_routers(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
         yield Problem(f"{what} several partitions, but no router", "run fluvial apply", why, "partitions")
 
 
-def check_changes(settings: Settings, catalog: Catalog, manifests: Mapping[StateId, Manifest]) -> Iterator[Problem]:
-    """Return what `fluvial apply` has not finished, and what is left out. Views have a state that says so."""
+def check_changes(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
+    """Return what `fluvial apply` has not finished, and the tables that are left out. Views have a state that says so."""
     deployment = read_deployment(settings)
     if deployment.is_sealed:
         yield Problem("a resize is not finished", _FINISH_HINT, "views get no new rows until then", "views")
     elif (operation := Journal(settings).operation) and not find_running_command(settings):
         yield Problem(operation.describe(), f"run `{operation.next_command}`", "rows may be old or missing", "views")
-    unfinished = {name for name, rebuild in deployment.rebuilds.items() if rebuild.is_unfinished}
-    if names := [pipeline.name for pipeline in catalog.engine.pipelines if pipeline.name in unfinished]:
-        yield Problem(f"the rebuild of {join_names(names)} is not finished", _FINISH_HINT, "rows may be old", "views")
-    components = (one for manifest in manifests.values() for one in manifest.values.get("components", {}).values())
-    left_out = {component["owner"] for component in components if component.get(IS_LEFT_OUT)}
-    left_out = (left_out | _list_unread_pipelines(settings, catalog)) - unfinished
-    if names := [one.name for one in catalog.select(settings.worker.pipelines) if one.name in left_out]:
-        yield Problem(
-            f"the workers leave out {join_names(names)}", "see their log", "no new rows are computed", "views"
-        )
     segments = settings.kafka.topic(f"{settings.worker.group}.checkpoints.segments")
     has_stored_tables = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).find_partition_counts([segments])
     if has_stored_tables and (tables := read_left_out_tables(settings, catalog)):
         what = f"tables {join_names(tables)} are" if len(tables) > 1 else f"table {tables[0]} is"
         remedy = "check worker.declarations, or run `fluvial apply --drop-removed`"
         yield Problem(f"{what} no longer declared", remedy, "new records are not stored", "views")
-
-
-def _list_unread_pipelines(settings: Settings, catalog: Catalog) -> set[str]:
-    """No checkpoint calls a pipeline left out if the workers have given up its whole topic."""
-    group = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).describe_group(settings.worker.group)
-    read_topics = {topic for places in group.assignments.values() for topic, _ in places}
-    if group.state != "stable" or not read_topics:
-        return set()
-    plans = catalog.plans(settings.worker.pipelines)
-    return {pipeline.name for topic in plans.keys() - read_topics for pipeline in plans[topic].pipelines}
 
 
 def check_notifier(settings: Settings, catalog: Catalog) -> Iterator[Problem]:

@@ -278,8 +278,6 @@ class ViewAuditor:
         span = self._options.selection.span
         if self._view.time is None and (span.begin is not None or span.end is not None):
             yield "it has no time, so --from and --to do not apply"
-        if self._options.replicas:
-            yield f"views are read at {self._options.consistency}, not from each replica"
 
     def _find_other_doubts(self) -> Iterator[str]:
         view = self._view

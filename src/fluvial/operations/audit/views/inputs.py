@@ -147,7 +147,6 @@ class TableInput:
                     self._decoder.decode(records),
                     self._plan,
                     max_ahead_ms=max_ahead_ms,
-                    upstream_partitions=len(self._plan.upstream_topics),
                 )
                 rows = np.flatnonzero(
                     (batch.kind == EVENT) & (batch.offset >= first) & ~self._find_refused(records, batch)

@@ -96,7 +96,7 @@ def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Itera
     Raises:
         FluvialError: the disk is too small.
     """
-    import duckdb  # pipelines do without it
+    import duckdb  # only views need it
 
     schema = view_schema(layout)
     schema["fields"] = [field for field in schema["fields"] if field["name"] in _FIELDS]
@@ -153,7 +153,7 @@ class ResultVersions:
             if footer.content == RECORDS:
                 for rows in row_groups(parquet):
                     yield self._decode(from_arrow(rows.cast(RECORD), self.topic, partition))
-            elif DELETED in parquet.schema_arrow.names:  # otherwise it is from a pipeline that the view has replaced
+            elif DELETED in parquet.schema_arrow.names:  # otherwise it has the results of a release up to 0.6
                 yield from row_groups(parquet, _COLUMNS)
 
     def _decode(self, records: RecordColumns) -> pa.Table:

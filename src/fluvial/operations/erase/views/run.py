@@ -32,6 +32,7 @@ from fluvial.deployment.journal import Journal
 from fluvial.deployment.snapshots.kept_erasures import ErasureScope
 from fluvial.deployment.snapshots.listed_erasures import ListedErasure, store_listed_erasure
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table, read_sink_progress
+from fluvial.operations.erase.alerts import StoredAlerts
 from fluvial.operations.erase.archives import has_gap, read_content
 from fluvial.operations.erase.earlier_versions import EarlierVersions
 from fluvial.operations.erase.id_fields import ErasureError
@@ -44,7 +45,6 @@ from fluvial.operations.erase.remaining import (
     Remaining,
     remaining_in_topics,
 )
-from fluvial.operations.erase.tables import read_alert_states
 from fluvial.operations.erase.topics import RecordMatcher, Subject, list_report_topics
 from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows, remove_former_files
 from fluvial.operations.erase.views.former_folders import list_former_folders
@@ -53,7 +53,6 @@ from fluvial.operations.erase.views.history import erase_history, open_history
 from fluvial.operations.erase.views.tables import SubjectView
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.settings import Settings
-from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
@@ -389,18 +388,17 @@ class ViewErasure:
         The erasure has resolved all of its own, so a key with an active alert is that of a similar id.
         """
         positions = {
-            view.name: [view.key.index(name) for name in list_computed_keys(view, self._subject.field)]
+            view.declared.rule_name: [view.key.index(name) for name in list_computed_keys(view, self._subject.field)]
             for view in self.awaited
             if view.declared.alert
         }
         if not any(positions.values()):
             return frozenset()
-        lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.engine.pipelines, self._settings.sink))
         with self._connect() as session:
-            states = read_alert_states(session, lifetime)
+            states = StoredAlerts(session).read_states()
         active = {(rule, key) for rule, key, is_active in states if is_active}
         return frozenset(
-            (rule, key)
+            (self._catalog.alert_sources[rule], key)
             for rule, key, _ in states
             for position, text in enumerate(parse_key(key))
             if position in positions.get(rule, ()) and (rule, key) not in active and self._subject.is_named_in(text)

@@ -13,13 +13,14 @@ from cassandra.concurrent import execute_concurrent_with_args
 
 from fluvial.base.cassandra.names import protect_name
 from fluvial.base.formats.columnar.records import Mask
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime
 from fluvial.base.query import key_text, parse_key
 from fluvial.base.query.cells import to_driver
 from fluvial.base.query.tables import all_series, catalogues_of
 from fluvial.base.query.views.versions import VERSION, scan_versions
 from fluvial.base.results.layout import ViewLayout
-from fluvial.operations.erase.tables import CONCURRENCY, DAY_MS
+from fluvial.operations.erase.alerts import CONCURRENCY
 from fluvial.operations.erase.topics import Subject
 from fluvial.sinks.series_catalogue import delete_series
 

@@ -1,7 +1,7 @@
-"""The state of the whole pipeline: topics, rates, lag, watermarks, ledger, tables, servers; cheap enough for every few seconds.
+"""The state of the whole deployment: topics, rates, lag, ledger, tables, servers; cheap enough for every few seconds.
 
 Kafka, the registry, Cassandra and the checkpoints are queried in parallel, each with a timeout, so that one that is
-down does not hide the others. A `PipelineObserver` keeps its connections and the previous state; the first state has no
+down does not hide the others. A `DeploymentObserver` keeps its connections and the previous state; the first state has no
 rates.
 """
 
@@ -26,16 +26,15 @@ from fluvial.deployment.ledger.ledger_counts import LedgerCounts
 from fluvial.deployment.monitoring.incomplete import IncompleteView, find_incomplete_views
 from fluvial.deployment.monitoring.inspection import Inspector
 from fluvial.deployment.monitoring.observations import (
+    DeploymentStatus,
     GroupView,
     LedgerView,
     PartitionLag,
-    PipelineRoute,
-    PipelineView,
     ServerView,
     SideTopicsView,
     TableView,
     TopicView,
-    WatermarkView,
+    ViewRoute,
 )
 from fluvial.deployment.monitoring.paused_inputs import ServiceNotes, find_failing_tasks, find_paused_inputs
 from fluvial.deployment.monitoring.paused_views import find_paused_views
@@ -48,12 +47,11 @@ from fluvial.deployment.monitoring.view_health import SETTLE_SECONDS, is_undecid
 from fluvial.errors import TransportError
 from fluvial.serving.freshness import FreshnessObserver
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.sinks.tables import READINGS_TOPIC
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
-from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, SOURCE_SUFFIX
 from fluvial.stream_apps.plan.copy_names import copier_id, letter_topic
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
@@ -167,12 +165,12 @@ POLL_SECONDS = 0.5
 CHECKPOINTS_SECONDS = 4.0
 TABLES_SECONDS = 30.0
 INCOMPLETE_VIEWS_SECONDS = 30.0
-# Topics with these roles belong to one pipeline, others (alerts) to all.
-OF_PIPELINES = frozenset({"events", "rekeyed", "results", "late", "dead-letter"})
+# Topics with these roles belong to certain tables or views; that of alerts belongs to all.
+_OWNED_ROLES = frozenset({"events", "rekeyed", "results", "dead-letter"})
 
 
-class PipelineObserver:
-    """Observes a pipeline repeatedly. Blocking; not thread-safe."""
+class DeploymentObserver:
+    """Observes a deployment repeatedly. Blocking; not thread-safe."""
 
     def __init__(
         self,
@@ -185,7 +183,7 @@ class PipelineObserver:
         """Prepare without connecting. ``timeout_seconds`` limits each request for offsets.
 
         Raises:
-            PipelineError: the settings name an unknown pipeline.
+            PipelineError: the settings name an unknown table or view.
         """
         # Imported in this thread: confluent_kafka has circular imports, which fail if two threads run them at once.
         import fluvial.base.transport.registry  # noqa: F401
@@ -205,40 +203,31 @@ class PipelineObserver:
         self._requests = ServerRequests(settings)
         self._inspector = Inspector(settings)
         self._passed = PassedRanges(settings.kafka)
-        self._latest: PipelineView | None = None
+        self._latest: DeploymentStatus | None = None
         self._before: tuple[float, KafkaState] | None = None
 
     def _watch(self, catalog: Catalog) -> None:
         """Choose the topics and groups to observe."""
         settings = self._settings
         self._catalog = catalog
-        pipelines = catalog.select(settings.worker.pipelines)
+        catalog.check_names(settings.worker.pipelines)
+        self._views = catalog.select_views(settings.worker.pipelines)
         self._plans = catalog.plans(settings.worker.pipelines)
         self._routes = tuple(
-            PipelineRoute(p.name, p.source, p.result_topic, f"{p.source}.late", f"{p.source}.dead-letter", p.table.name)
-            for p in pipelines
-        )
-        self._routes += tuple(
-            PipelineRoute(
-                view.name, topic, view.result_topic, f"{topic}.late", self._plans[topic].dead_letter_topic, view.name
-            )
-            for view in catalog.select_views(settings.worker.pipelines)
+            ViewRoute(view.name, topic, view.result_topic, self._plans[topic].dead_letter_topic, view.name)
+            for view in self._views
             for topic in view.topics.values()
         )
         self._checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
         origin_topics = dict.fromkeys(map(remove_division_number, self._plans))
         own_topics = {*self._plans, *origin_topics, *(w.result_topic for w in self._routes)}
-        own_topics |= {f"{t}{suffix}" for t in own_topics for suffix in (".late", ".dead-letter")}
+        own_topics |= {topic + DEAD_LETTER_SUFFIX for topic in own_topics}
         self._roles: dict[str, str] = {
-            t.name: t.role for t in catalog.topics if t.name in own_topics or t.role not in OF_PIPELINES
+            t.name: t.role for t in catalog.topics if t.name in own_topics or t.role not in _OWNED_ROLES
         }
         self._roles[self._checkpoints] = "checkpoints"
-        with_rules = {*catalog.alert_sources.values()} & {
-            step.owner for plan in self._plans.values() for step in plan.steps
-        }
         written = list(dict.fromkeys(route.result_topic for route in self._routes))
-        written += [settings.kafka.topic(ALERTS_TOPIC)] if with_rules else []
-        written += [settings.kafka.topic(READINGS_TOPIC)] if settings.sink.raw_readings else []
+        written += [settings.kafka.topic(ALERTS_TOPIC)] if any(view.declared.alert for view in self._views) else []
         self._reads = {settings.worker.group: tuple(self._plans), settings.sink.group: tuple(written)}
         self._group_roles = {settings.worker.group: "worker", settings.sink.group: "sink"}
         for table in catalog.select_tables(settings.worker.pipelines) if catalog.division.is_routed else ():
@@ -255,21 +244,20 @@ class PipelineObserver:
             *(t.name + SOURCE_SUFFIX for t in catalog.external_topics(settings.worker.pipelines)),
         ]
         self._checkpoints_reader: CheckpointFollower | None = None
-        self._views = catalog.select_views(settings.worker.pipelines)
 
-    def observe(self) -> PipelineView:
+    def observe(self) -> DeploymentStatus:
         """Return the current state. While Kafka is slow, that is the last one that could be read."""
         servers = self._requests.ask(
             {"kafka": self._query_kafka, "registry": self._query_registry, "cassandra": self._query_cassandra}
         )
         view = self._latest
         if view is None or servers[0].state == "down":
-            view = PipelineView(self._wall_ms(), None, (), self._routes, (), (), (), (), (), ())
+            view = DeploymentStatus(self._wall_ms(), ways=self._routes)
         else:
             view = replace(view, inspection=self._inspector.read_latest(self._catalog, self._kept))
         return assess(replace(view, servers=servers, tables=self._tables))
 
-    def observe_once(self, max_sampled_tables: int) -> PipelineView:
+    def observe_once(self, max_sampled_tables: int) -> DeploymentStatus:
         """Return the state without that of the servers, not yet assessed. Takes some seconds if a view may be behind.
 
         Raises:
@@ -352,19 +340,18 @@ class PipelineObserver:
         message = f"{len(hosts) - len(down)} of {len(hosts)} nodes up"
         return ServerView("cassandra", not down, message + (f", down: {', '.join(down)}" if down else ""))
 
-    def _view(self, facts: KafkaState) -> PipelineView:
+    def _view(self, facts: KafkaState) -> DeploymentStatus:
         now, before = self._settings.clients.clock(), self._before
         seconds = now - before[0] if before else None
         at = self._wall_ms()
         self._before = (now, facts)
-        rates = PipelineRates(before[1], seconds) if before and seconds else None
+        rates = Rates(before[1], seconds) if before and seconds else None
         ends = dict(facts.ends)
-        watermarks = self._watermarks(at)
         running_groups = [group for group in self._group_roles if self._find_members(facts, group).members]
-        return PipelineView(
+        return DeploymentStatus(
             at, seconds, (), self._routes,
             tuple(self._topic(facts, name, rates) for name in self._roles if facts.topic(name)),
-            tuple(self._groups(facts, watermarks, rates)), watermarks, tuple(ledger_by_topic(self._kept, ends)),
+            tuple(self._groups(facts, rates)), tuple(ledger_by_topic(self._kept, ends)),
             tuple(side_topic_counts(facts, self._side_topics)), self._tables, self._incomplete_views,
             tuple(summarize_table(step, self._kept, ends) for plan in self._plans.values() for step in plan.tables),
             self._freshness, find_paused_views(self._kept),
@@ -382,7 +369,7 @@ class PipelineObserver:
             for (topic, _), notes in facts.groups[group].notes.items():
                 yield ServiceNotes(self._group_roles[group], topic, notes)
 
-    def _topic(self, facts: KafkaState, name: str, rates: "PipelineRates | None") -> TopicView:
+    def _topic(self, facts: KafkaState, name: str, rates: "Rates | None") -> TopicView:
         places = facts.topic(name)
         return TopicView(
             name,
@@ -393,13 +380,7 @@ class PipelineObserver:
             facts.under_replicated.get(name, 0),
         )
 
-    def _groups(
-        self, facts: KafkaState, watermarks: tuple[WatermarkView, ...], rates: "PipelineRates | None"
-    ) -> "list[GroupView]":
-        behind: dict[str, float] = {}
-        for w in watermarks:
-            if w.lag_seconds is not None:
-                behind[w.topic] = max(behind.get(w.topic, 0.0), w.lag_seconds)
+    def _groups(self, facts: KafkaState, rates: "Rates | None") -> "list[GroupView]":
         found = []
         for group, role in self._group_roles.items():
             g = self._find_members(facts, group)
@@ -413,22 +394,10 @@ class PipelineObserver:
                     GroupView(
                         group, role, g.state, g.members, topic, sum(p.lag for p in parts),
                         None if unknown and not any(ages) else max(ages, default=0.0),
-                        behind.get(topic) if role == "worker" else None,
                         rates.handled(facts, group, topic) if rates else None, parts,
                     )
                 )  # fmt: skip
         return found
-
-    def _watermarks(self, now_ms: int) -> tuple[WatermarkView, ...]:
-        found = []
-        copies = {topic.name for topic in self._catalog.external_topics()}
-        for place, manifest in sorted(self._kept.items(), key=lambda item: (item[0].topic, item[0].partition)):
-            newest = manifest.values.get(NEWEST_MS)
-            lag = None if newest is None else max(0.0, (now_ms - newest) / 1000)
-            plan = self._plans.get(place.topic)
-            needs_ticks = plan is not None and plan.needs_ticks and plan.origin_topic not in copies
-            found.append(WatermarkView(place.topic, place.partition, newest, lag, needs_ticks))
-        return tuple(found)
 
 
 def _brokers(facts: KafkaState) -> ServerView:
@@ -437,7 +406,7 @@ def _brokers(facts: KafkaState) -> ServerView:
     return ServerView("kafka", True, message + (f", {lacking} partitions under-replicated" if lacking else ""))
 
 
-class PipelineRates:
+class Rates:
     """Rates since the previous observation."""
 
     def __init__(self, before: KafkaState, seconds: float) -> None:
@@ -457,23 +426,23 @@ class PipelineRates:
 
 
 def ledger_by_topic(manifests: Mapping[StateId, Manifest], ends: Mapping[tuple[str, int], int]) -> list[LedgerView]:
-    """Return one ledger per topic and pipeline, summed over the partitions that have a checkpoint.
+    """Return one ledger for each topic and each of its readers, summed over the partitions that have a checkpoint.
 
     It adds up only if it does for every partition, as differences of partitions could cancel each other.
     """
     lines: dict[tuple[str, str], list[LedgerLine]] = {}
     for place, manifest in manifests.items():
-        for pipeline, counted in manifest.ledger.items():
-            covered = {"covered": manifest.next_offset, "end": ends.get((place.topic, place.partition), 0)}
-            line = LedgerLine(topic=place.topic, partition=place.partition, pipeline=pipeline, **{**covered, **counted})
-            lines.setdefault((place.topic, pipeline), []).append(line)
-    return [_summed(topic, pipeline, parts) for (topic, pipeline), parts in sorted(lines.items())]
+        end = ends.get((place.topic, place.partition), 0)
+        for name, counts in manifest.ledger.items():
+            line = LedgerLine.from_checkpoint(place, name, counts, manifest.next_offset, end)
+            lines.setdefault((place.topic, name), []).append(line)
+    return [_summed(topic, name, parts) for (topic, name), parts in sorted(lines.items())]
 
 
-def _summed(topic: str, pipeline: str, parts: list[LedgerLine]) -> LedgerView:
+def _summed(topic: str, name: str, parts: list[LedgerLine]) -> LedgerView:
     counts = {count.name: sum(getattr(line, count.name) for line in parts) for count in fields(LedgerCounts)}
     behind = sum(max(0, line.end - line.covered) for line in parts)
-    return LedgerView(topic, pipeline, behind, all(line.adds_up for line in parts), **counts)
+    return LedgerView(topic, name, behind, all(line.adds_up for line in parts), **counts)
 
 
 def partition_lag(facts: KafkaState, group: str, place: tuple[str, int]) -> PartitionLag:
@@ -484,8 +453,8 @@ def partition_lag(facts: KafkaState, group: str, place: tuple[str, int]) -> Part
 
 
 def side_topic_counts(facts: KafkaState, topics: Iterable[str]) -> list[SideTopicsView]:
-    """Return the numbers of late events and dead letters of source topics."""
-    return [SideTopicsView(t, records_of(facts, f"{t}.late"), records_of(facts, f"{t}.dead-letter")) for t in topics]
+    """Return the numbers of dead letters of source topics."""
+    return [SideTopicsView(t, records_of(facts, t + DEAD_LETTER_SUFFIX)) for t in topics]
 
 
 def records_of(facts: KafkaState, topic: str) -> int:
@@ -493,8 +462,8 @@ def records_of(facts: KafkaState, topic: str) -> int:
     return sum(facts.ends[p] - facts.begins[p] for p in facts.topic(topic))
 
 
-def pipeline_metrics(view: PipelineView) -> Iterator[MetricFamily]:
-    """Return metrics of servers, lag, watermarks, ledger, late events and dead letters."""
+def status_metrics(view: DeploymentStatus) -> Iterator[MetricFamily]:
+    """Return metrics of servers, lag, the ledger and dead letters."""
     yield MetricFamily(metrics.SERVER_UP, {(s.name,): float(s.ok) for s in view.servers})
     yield MetricFamily(metrics.UNDER_REPLICATED, {(t.name,): t.under_replicated for t in view.topics})
     ends = {(t.name, str(p)): float(end) for t in view.topics for p, end in enumerate(t.ends)}
@@ -503,24 +472,9 @@ def pipeline_metrics(view: PipelineView) -> Iterator[MetricFamily]:
     yield MetricFamily(metrics.GROUP_LAG, {labels: p.lag for labels, p in parts})
     ages = {labels: p.lag_seconds for labels, p in parts if p.lag_seconds is not None}
     yield MetricFamily(metrics.GROUP_LAG_SECONDS, ages)
-    marks = {(m.topic, str(m.partition)): m.watermark / 1000 for m in view.watermarks if m.watermark is not None}
-    yield MetricFamily(metrics.WATERMARK, marks)
-    behind: dict[tuple[str, ...], float] = {}
-    for m in view.watermarks:
-        if m.lag_seconds is not None:
-            behind[(m.topic,)] = max(behind.get((m.topic,), 0.0), m.lag_seconds)
-    yield MetricFamily(metrics.EVENT_TIME_LAG, behind)
     complete = {(one.view,): one.complete_through / 1000 for one in view.freshness if one.complete_through is not None}
     yield MetricFamily(metrics.VIEW_COMPLETE_THROUGH, complete)
     # Zero only if every partition adds up: in a sum, differences of partitions could cancel each other.
-    apart = {
-        (x.topic, x.pipeline): 0
-        if x.adds_up
-        else max(1, abs(x.records - x.ticks - x.aggregated - x.duplicates - x.late - x.dead_lettered - x.filtered))
-        for x in view.ledger
-    }
+    apart = {(x.topic, x.name): 0 if x.adds_up else max(1, abs(x.records - x.outcomes)) for x in view.ledger}
     yield MetricFamily(metrics.LEDGER_DIFFERENCE, apart)
-    side_records = {(a.topic, "late"): a.late for a in view.aside} | {
-        (a.topic, "dead-letter"): a.dead_letters for a in view.aside
-    }
-    yield MetricFamily(metrics.SIDE_TOPIC_RECORDS, side_records)
+    yield MetricFamily(metrics.SIDE_TOPIC_RECORDS, {(a.topic, "dead-letter"): a.dead_letters for a in view.aside})
