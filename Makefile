@@ -74,7 +74,7 @@ dev: $(VENV)/.packages $(VENV)/.build $(VENV)/.required ## editable installation
 	$(INSTALL_EDITABLE)
 	@touch $(VENV)/.installed
 
-demo: $(VENV)/.installed ## start servers, and run SQL views on real and simulated events
+demo: $(VENV)/.installed ## start servers, and run the shipped views over sensors and a feed
 	$(BIN)/fluvial demo
 
 example: $(VENV)/.installed ## run an application of examples/ on the local cluster: NAME=fleet, shop or another folder

@@ -163,9 +163,19 @@ def missed_events(before: str | None, after: str | None) -> str | None:
 
 
 def parse_post(data: Any, cursor: str | None) -> FeedMessage:
-    """Parse a line with the fields of a SocialPost. Without ``hashtags``, they are taken from the text."""
+    """Parse a line with the fields of a SocialPost. Without ``hashtags``, they are taken from the text.
+
+    With ``"deleted": true``, it is the deletion of that post, and only needs the fields of a PostDeletion.
+    """
     if not isinstance(data, dict):
         return FeedMessage("unreadable", cursor, {}, "not a JSON object")
+    if data.get("deleted") is True:
+        if not isinstance(data.get("post_id"), str):
+            return FeedMessage("unreadable", cursor, {}, "a deletion needs a text as its post_id")
+        fields = {name: data.get(name) for name in ("post_id", "network", "event_time")}
+        return FeedMessage("deletion", cursor, fields | {"author_id": data.get("author_id") or UNKNOWN})
+    if data.get("deleted") is False:
+        data = {name: value for name, value in data.items() if name != "deleted"}
     text = data.get("text")
     if "hashtags" not in data and isinstance(text, str):
         data = {**data, "hashtags": hashtags_in_text(text)}

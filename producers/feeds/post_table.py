@@ -37,5 +37,5 @@ def find_post_table(tables: Mapping[str, SqlTable], name: str, gateway: GatewayS
 
 def as_row(message: FeedMessage, columns: Collection[str]) -> dict[str, Any]:
     """Return the row of a post, an edit or a deletion, with those of its fields that are columns."""
-    row = {"changed": message.fields["event_time"], **message.fields, "is_deleted": message.kind == "deletion"}
+    row = {"changed": message.fields.get("event_time"), **message.fields, "is_deleted": message.kind == "deletion"}
     return {name: value for name, value in row.items() if name in columns}

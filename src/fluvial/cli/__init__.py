@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer.core import TyperCommand, TyperGroup
-from typer.models import CommandInfo, TyperInfo
 
 from fluvial.base import own_process
 from fluvial.base.diagnostics.logs import is_server_unavailable

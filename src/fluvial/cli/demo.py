@@ -1,5 +1,6 @@
-"""``fluvial demo``: SQL views on real servers."""
+"""``fluvial demo``: the shipped applications and some further views, on real servers."""
 
+import json
 import os
 import shlex
 import shutil
@@ -12,25 +13,36 @@ from typing import Annotated
 
 import typer
 
-from fluvial.cli.console import progress
-
 FOLDER = Path(".fluvial") / "demo"
 DATA = Path(".fluvial") / "demo-data"
 VIEWS = DATA / "views.sql"
 REGISTRY = DATA / "sensors.csv"
 LATE_READING = DATA / "late.csv"
 DELETION = DATA / "removed.csv"
+POSTS = DATA / "posts.ndjson"
+DELETED_POST = DATA / "deleted.ndjson"
 HEARTBEATS = DATA / "heartbeats.csv"
 SENSORS = 100
 BUILDINGS = ("east", "north", "south", "west")
 # 69 minutes of readings, so that the first hour is over.
 EVENTS = 165_000
 FIRST_HOUR = "FROM building_hour WHERE hour = '2026-06-01 06:00' ORDER BY building"
-TOP_PAGES = "SELECT rank, edits, editors, page FROM top_pages WHERE channel = '#en.wikipedia' ORDER BY rank"
-STORED_EDITS = "SELECT channel, count(*) AS edits FROM edits GROUP BY channel ORDER BY edits DESC LIMIT 3"
+SENSOR_CQL = (
+    "SELECT window_start, count, mean, max FROM fluvial.sensor_minute "
+    "WHERE sensor_id = 'sensor-0000' AND metric = 'temperature' AND day = '2026-06-01' AND window_start < '2026-06-01 06:05Z'"
+)
+HASHTAG_CQL = "SELECT window_start, count FROM fluvial.hashtag_minute WHERE network = 'town' AND hashtag = 'rain' AND day = '2026-06-01'"
+# Author, time and text.
+POSTED = (
+    ("ada", "06:00:05", "Here comes the #rain"),
+    ("ben", "06:00:20", "#rain and #wind at the harbour"),
+    ("cem", "06:00:50", "Buy my umbrellas! #rain"),
+    ("ada", "06:01:30", "Still #rain"),
+)
+STORED_READINGS = "SELECT metric, count(*) AS readings FROM iot_readings GROUP BY metric ORDER BY metric"
 NEW_VIEW = """
-CREATE MATERIALIZED VIEW edits_hour AS
-SELECT date_trunc('hour', time) AS hour, count(*) AS edits FROM edits GROUP BY ALL;
+CREATE MATERIALIZED VIEW warmest_sensors AS
+SELECT sensor_id, avg(value) AS mean FROM iot_readings WHERE metric = 'temperature' GROUP BY ALL;
 """
 # The limit of the view `offline`.
 SILENCE = timedelta(minutes=10)
@@ -49,11 +61,11 @@ def demo(
     keep: Annotated[bool, typer.Option("--keep", help="Keep the servers running.")] = False,
     events: Annotated[int, typer.Option(help="Number of sensor readings to simulate.", min=1000)] = EVENTS,
 ) -> None:
-    """See SQL views at work on this machine.
+    """See sensors and a social feed at work.
 
-    Starts Kafka, a schema registry and Cassandra in `.fluvial/demo`, and computes views of 39,244 real Wikipedia edits and of
-    simulated readings of 100 sensors. Then a late reading and a deleted sensor change a view, a new view
-    reads a table's history, and a device goes offline.
+    Starts Kafka, a schema registry and Cassandra in `.fluvial/demo`, runs the shipped applications over 100 simulated sensors
+    and a feed of posts, and reads their results with CQL. Then a late reading, a deleted post and a deleted sensor change the
+    views, a new view reads a table's history, and a device goes offline.
     Each step is a command that you can run yourself. The servers are stopped at the end.
 
     Example: fluvial demo --keep
@@ -65,13 +77,14 @@ def demo(
     write_inputs()
     # On a new machine, the worker's code must be compiled. Meanwhile, the servers are downloaded and started.
     compiling = subprocess.Popen(
-        [sys.executable, "-m", "fluvial", "compile", "--only-declared"],
+        [sys.executable, "-m", "fluvial", "compile"],
+        env=os.environ | {"FLUVIAL_WORKER__DECLARATIONS": str(VIEWS)},
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
     try:
-        _show_file("Tables and views in SQL", VIEWS)
-        _run_step("Real servers on this machine, with these views", "up", str(VIEWS), "--fresh")
+        _show_file("Some views of our own, to run beside the shipped ones", VIEWS)
+        _run_step("Real servers on this machine, with all these views", "up", "iot", "social", str(VIEWS), "--fresh")
         _publish_events(events)
         compiling.wait()
         _show_results()
@@ -93,6 +106,7 @@ def demo(
         )
     else:
         typer.echo(f"\nTo keep the servers and view the results in a browser: {program} demo --keep")
+    typer.echo(f"To edit the shipped views: {program} infer iot.readings > iot.sql")
     typer.echo(f"To begin with a file of your own: {program} infer FILE > views.sql")
 
 
@@ -105,36 +119,40 @@ def _replace_settings() -> None:
         FLUVIAL_CONFIG=os.devnull,
         FLUVIAL_CLUSTER_DIR=str(FOLDER),
         FLUVIAL_LOG_LEVEL="warning",
-        FLUVIAL_WORKER__DECLARATIONS=str(VIEWS),
+        FLUVIAL_GATEWAY__PSEUDONYM_KEYS=str(DATA / "pseudonyms.keys"),
     )
 
 
 def _publish_events(readings: int) -> None:
-    from fluvial.operations.cluster.artifacts import wikipedia_edits
-
-    with progress() as report:
-        edits = wikipedia_edits(DATA, report)
-    _run_step("Real events: a sample of one day's edits of Wikipedia", "import", "edits", str(edits))
     _run_step("The building of each sensor", "import", "sensors", str(REGISTRY))
     _run_step(
         f"Simulated events: {SENSORS} sensors, up to 90 s out of order, 1 % sent twice",
         "simulate", "sensors", "--keys", str(SENSORS), "--events", str(readings), "--start", "2026-06-01T06:00:00Z",
         "--disorder", "90", "--duplicates", "0.01",
     )  # fmt: skip
+    _show_file("A feed of posts. Their authors get pseudonyms", POSTS)
+    _run_command("feed", "ndjson", "--file", str(POSTS))
 
 
 def _show_results() -> None:
-    _run_step("Compute the views and write them to Cassandra", "run", "--until-caught-up")
-    _run_step("The most edited pages of the English Wikipedia", "sql", TOP_PAGES)
-    _run_step("The temperature of one sensor", "plot", "temperature_minute", "sensor-0007")
+    _run_step(
+        "Faust workers compute the views from Kafka, and sinks write them to Cassandra", "run", "--until-caught-up"
+    )
+    _run_cql({"The first minutes of one sensor": SENSOR_CQL, "The posts with #rain in each minute": HASHTAG_CQL})
+    _run_step(
+        "The temperature of another sensor", "plot", "sensor_minute", "sensor-0007", "temperature", "--latest", "69"
+    )
     _run_step("The temperature in each building from 06:00 to 07:00", "sql", FIRST_HOUR)
 
 
 def _show_corrections() -> None:
     _show_file("A late event: 99 °C in the east building at 06:03", LATE_READING)
     _run_command("import", "iot.readings", str(LATE_READING))
-    _show_file("A deletion: a sensor of the west building", DELETION)
+    _show_file("An author deletes a post", DELETED_POST)
+    _run_command("feed", "ndjson", "--file", str(DELETED_POST))
+    _show_file("A sensor of the west building is removed", DELETION)
     _run_command("import", "sensors", str(DELETION), "--wait")
+    _run_cql({"The minute 06:03 has the late reading": SENSOR_CQL, "The deleted post has left its count": HASHTAG_CQL})
     _run_step("East has one more reading and a new peak. West has lost a sensor and its readings", "sql", FIRST_HOUR)
     _run_step("The view equals its SELECT, run by DuckDB over all events", "audit", "building_hour", "--recompute")
 
@@ -150,13 +168,13 @@ def _show_heartbeats() -> datetime:
 
 
 def _show_new_view() -> None:
-    _run_step("A table keeps its events, and can be queried like a view", "sql", STORED_EDITS)
+    _run_step("A table keeps its events, and can be queried like a view", "sql", STORED_READINGS)
     with VIEWS.open("a", encoding="utf-8") as file:
         file.write(NEW_VIEW)
     typer.secho(f"\nA new view in {VIEWS} is computed from these events", bold=True)
     typer.echo(NEW_VIEW.strip())
     _run_command("apply")
-    _run_step("The busiest hours", "sql", "FROM edits_hour ORDER BY edits DESC LIMIT 3")
+    _run_step("The warmest sensors", "sql", "FROM warmest_sensors ORDER BY mean DESC LIMIT 3")
 
 
 def _show_offline_device(offline_at: datetime) -> None:
@@ -188,8 +206,23 @@ def _run_command(*arguments: str) -> None:
             raise
 
 
+def _run_cql(statements_by_title: dict[str, str]) -> None:
+    """Print what any client of Cassandra reads."""
+    from fluvial.base.cassandra import connected
+    from fluvial.base.output.text_tables import aligned_lines
+    from fluvial.settings import load_settings
+
+    with connected(load_settings().cassandra, "read") as session:
+        for title, statement in statements_by_title.items():
+            typer.secho(f"\n{title}", bold=True)
+            typer.secho(f"cqlsh> {statement};", fg="cyan")
+            result = session.execute(statement)
+            rows = [[f"{cell:.2f}" if isinstance(cell, float) else str(cell) for cell in row] for row in result]
+            typer.echo("\n".join(aligned_lines([result.column_names, *rows])))
+
+
 def write_inputs() -> None:
-    """Write the views, the registry of the simulated sensors, and the two corrections."""
+    """Write the views, the registry of the simulated sensors, the posts, and the three corrections."""
     sensors = [f"sensor-{number:04},{BUILDINGS[number % len(BUILDINGS)]},false\n" for number in range(SENSORS)]
     DATA.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(Path(__file__).with_suffix(".sql"), VIEWS)
@@ -199,6 +232,25 @@ def write_inputs() -> None:
         "sensor_id,site,metric,event_time,value\nsensor-0000,site-00,temperature,2026-06-01T06:03:05Z,99\n",
         encoding="utf-8",
     )
+    posts = [
+        {
+            "post_id": str(number),
+            "author_id": author,
+            "network": "town",
+            "event_time": f"2026-06-01T{at}Z",
+            "text": text,
+        }
+        for number, (author, at, text) in enumerate(POSTED, 1)
+    ]
+    deletion = {
+        "post_id": "3",
+        "author_id": "cem",
+        "network": "town",
+        "event_time": "2026-06-01T06:30:00Z",
+        "deleted": True,
+    }
+    POSTS.write_text("".join(f"{json.dumps(post)}\n" for post in posts), encoding="utf-8")
+    DELETED_POST.write_text(f"{json.dumps(deletion)}\n", encoding="utf-8")
 
 
 def write_heartbeats(now: datetime) -> None:

@@ -22,12 +22,7 @@ def register(app: typer.Typer) -> None:
 
 
 def compile_code(
-    everything: Annotated[
-        bool, typer.Option("--all", help="Also compile for the other services, and for all windows and alert rules.")
-    ] = False,
-    only_declared: Annotated[
-        bool, typer.Option("--only-declared", help="Skip the built-in aggregates that no pipeline uses.")
-    ] = False,
+    everything: Annotated[bool, typer.Option("--all", help="Also compile for the other services.")] = False,
 ) -> None:
     """Compile the worker's code for this machine.
 
@@ -37,13 +32,11 @@ def compile_code(
     Example: fluvial compile
     """
     from fluvial.services.precompile import compile_services
-    from fluvial.services.warm_up import compile_all, compile_declared
+    from fluvial.services.warm_up import compile_all
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 
-    if everything and only_declared:
-        raise typer.BadParameter("--all and --only-declared contradict each other; use one of them")
-    (compile_declared if only_declared else compile_all)(load_undeployed_catalog(merge_settings()))
+    compile_all(load_undeployed_catalog(merge_settings()))
     if everything:
         compile_services()
     typer.echo("The code of all services is compiled." if everything else "The worker's code is compiled.")

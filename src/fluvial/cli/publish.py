@@ -221,7 +221,7 @@ def feed(
 ) -> None:
     """Publish the posts and deletions of a social feed.
 
-    Posts go to social.posts, deletions to social.deletions.
+    Posts go to social.posts, deletions to social.deletions. In ndjson, a line with "deleted": true is a deletion.
 
     The position in the feed is stored in Kafka after all earlier events are acknowledged. After a restart, on any
     machine, the feed continues there. Authors are replaced by pseudonyms (gateway.pseudonyms). Ctrl-C or SIGTERM stops

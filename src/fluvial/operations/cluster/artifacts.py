@@ -1,4 +1,4 @@
-"""Files from Maven repositories: the servers' jars and the demo's data, pinned by SHA-256 and cached for the user.
+"""Files from Maven repositories: the servers' jars, pinned by SHA-256 and cached for the user.
 
 ``jars.lock`` names coordinates and checksums and no host, so a mirror configured for jgo (``~/.config/jgo.conf``,
 ``[repositories]``) works as well as the default. A verified file in the cache is not downloaded again, so a second run
@@ -10,7 +10,6 @@ import hashlib
 import shutil
 import tarfile
 import tomllib
-import zipfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing, contextmanager
@@ -32,8 +31,6 @@ if TYPE_CHECKING:
 PARALLEL_DOWNLOADS = 6
 DOWNLOAD_TIMEOUT_SECONDS = 60
 CHUNK_BYTES = 1 << 20
-
-_ENTRY = "wikipedia/wikiticker-2015-09-12-sampled.json.gz"
 
 
 @dataclass(frozen=True, order=True)
@@ -260,18 +257,3 @@ def locked(path: Path) -> Iterator[None]:
     with path.open("w") as f:
         fcntl.flock(f, fcntl.LOCK_EX)
         yield
-
-
-def wikipedia_edits(folder: Path, report: ReportProgress = no_report) -> Path:
-    """Extract 39,244 real Wikipedia edits (NDJSON, gzip) into ``folder``, and return the file.
-
-    Raises:
-        ClusterError: the archive cannot be downloaded, or its checksum is wrong.
-    """
-    lock = files("fluvial.operations.cluster").joinpath("demo.lock").read_text()
-    (archive,) = resolve(read_lock(lock)["wikipedia"], report)
-    target = folder / "wikipedia-edits.ndjson.gz"
-    folder.mkdir(parents=True, exist_ok=True)
-    with zipfile.ZipFile(archive) as z:
-        target.write_bytes(z.read(_ENTRY))
-    return target

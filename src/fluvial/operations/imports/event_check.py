@@ -8,8 +8,7 @@ from fluvial.base.formats.avro.sql_types import RECORD_TIME
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.formats.columnar.records import Column, EventColumns, RecordColumns, Spans
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.worker.unusable import find_unusable
-from fluvial.stream_apps.worker.validation import AHEAD_OF_TIME
+from fluvial.stream_apps.worker.validation import AHEAD_OF_TIME, validate_records
 
 
 class ImportCheck:
@@ -30,6 +29,6 @@ class ImportCheck:
         now = np.full(n, self._clock_ms())
         records = RecordColumns(self._plan.topic, 0, offset, now, keys, values, np.zeros(n, np.int64), n)
         events = EventColumns({**columns, RECORD_TIME: longs(now)}, np.ones(n, np.bool_), ())
-        errors = find_unusable(records, events, self._plan, max_ahead_ms=self._max_ahead_ms, upstream_partitions=0)
+        _, errors = validate_records(records, events, self._plan, max_ahead_ms=self._max_ahead_ms)
         ahead = f"{self._plan.event_time}: more than {self._max_ahead_ms / 1000:g} s ahead of Kafka's clock"
         return [(e.row, ahead if e.error_type == AHEAD_OF_TIME else e.message) for e in errors]
