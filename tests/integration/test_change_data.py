@@ -107,7 +107,7 @@ def test_the_inferred_table_of_a_compacted_topic_has_its_last_values(cluster_set
         send_all_keys(1)
         source.set_partitions(3)
         send_all_keys(2)
-        table = views.commands.run("infer", source.name, "--sql").out.partition("CREATE MATERIALIZED")[0]
+        table = views.commands.run("infer", source.name).out.partition("CREATE MATERIALIZED")[0]
         view = f"CREATE MATERIALIZED VIEW levels AS SELECT level, count(*) AS n FROM {table.split()[2]} GROUP BY ALL;"
         (tmp_path / "views.sql").write_text(table + view)
         views.commands.run("apply", "--yes")

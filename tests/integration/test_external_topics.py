@@ -108,13 +108,12 @@ def test_revenue_per_country_and_local_day_equals_sql(cluster_settings: Settings
 
         publish_invoice_lines(source, lines)
         ends = source.ends()
-        assert '"buyer_Country": "buyer.Country"' in commands.run("infer", source.name).out
+        assert "'buyer_Country': 'buyer.Country'" in commands.run("infer", source.name).out
         declaration.write_text(RETAIL % (source.name, ()))
         commands.run("init")
         commands.run("run", "--until-caught-up")
         assert differences(lines[:10] + lines[11:]) == []
-        ledger = read_ledger(settings, load_catalog(settings))
-        assert (sum(line.late for line in ledger), all(line.adds_up for line in ledger)) == (0, True)
+        assert all(line.adds_up for line in read_ledger(settings, load_catalog(settings)))
         assert re.search(rf"lines.copier +\w+ +{source.name} +0\n", commands.run("status", "--all").out)
 
         assert "field customer (buyer.CustomerID): not a 64-bit" in commands.run("dead-letters", "list", "lines").out
@@ -132,7 +131,6 @@ def test_revenue_per_country_and_local_day_equals_sql(cluster_settings: Settings
         # The copy has transaction markers.
         [copy] = json.loads(commands.run("audit", "revenue", "--recompute", "--format", "json").out)["copies"]
         assert (copy["outcome"]["equal"], copy["dead_lettered"], copy["redriven"]) == (len(lines) - 1, 1, 1)
-        commands.run("replay", "revenue", "--from", "2011-03-01", "--to", "2011-05-02", "--dry-run")
         commands.run("archive", "lines", "--decoded", "--to", "archive")
         assert sql.query(f"SELECT count(*) AS n FROM '{tmp_path}/archive/**/*.parquet'") == [{"n": len(lines)}]
 
@@ -148,7 +146,7 @@ async def catch_up(deployment: CopyDeployment, *accepted: str) -> None:
         await copiers.catch_up(no_report)
 
 
-async def test_a_live_copy_gets_ticks_after_its_events_and_follows_added_partitions(
+async def test_a_live_copy_follows_added_partitions(
     cluster_settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(copier, "WATCH_SECONDS", 0.2)
@@ -163,14 +161,10 @@ async def test_a_live_copy_gets_ticks_after_its_events_and_follows_added_partiti
                 producer.produce(source.name, value, name, partition=partition)
             producer.flush(60)
 
-        def has_ticks() -> bool:
-            return any(message.key() is None for message in deployment.messages())
-
         send("a", 0)
         async with open_copiers(deployment.settings, deployment.catalog) as copiers:
             running = asyncio.create_task(copiers.run())
-            await wait_for(has_ticks)
-            assert [message.offset() for message in deployment.messages() if message.value()] == [0]
+            await wait_for(lambda: deployment.ids() == ["a"])
             await asyncio.to_thread(source.set_partitions, 2)
             await asyncio.to_thread(send, "b", 1)
             await wait_for(lambda: deployment.ids() == ["a", "b"])

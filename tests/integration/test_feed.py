@@ -13,15 +13,12 @@ from typing import Any
 
 import pytest
 
-from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.deployment.provision.deployment import provision
-from fluvial.operations.audit.plain_reading import read_messages
-from fluvial.pipelines.oracle.from_kafka import decode_message
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
 from support.feed_servers import FeedFault, jetstream_server, recorded_commits
-from support.kafka_oracle import reader_schema, registry
+from support.logged_sensors import read_events
 from support.transport import ends
 from support.waiting import until
 
@@ -94,16 +91,9 @@ def test_feed_on_another_machine_resumes_after_a_kill(cluster_settings: Settings
     provision(s.kafka, s.registry, s.cassandra, s.worker.group, load_catalog(s))
     name, commits = f"feed-{uuid.uuid4().hex[:8]}", recorded_commits()
     start_offsets = ends(s.kafka, "social.posts", s.kafka.partitions)
-    schemas, reader = registry(s.registry.url), reader_schema("fluvial.social.SocialPost", SCHEMA_DIR)
 
     def posts_in_kafka() -> list[dict[str, Any]]:
-        messages = [
-            m
-            for p, at in enumerate(start_offsets)
-            for m in read_messages({"bootstrap.servers": s.kafka.brokers}, "social.posts", p, begin=at)
-        ]
-        events = [decode_message(m, schemas, reader).event for m in messages]
-        return [dict(e) for e in events if e is not None and e["network"] == "bluesky"]
+        return [e.fields for e in read_events(s, "social.posts", start_offsets) if e.fields["network"] == "bluesky"]
 
     # Until the first feed is killed, the server does not send the last posts.
     faults: list[tuple[int, FeedFault]] = [(300, "stall")]

@@ -6,6 +6,7 @@ import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
@@ -53,18 +54,26 @@ def read_value(commands: Commands, statement: str) -> str:
     return commands.run("sql", statement, "--format=csv").out.split()[-1]
 
 
-def test_view_of_the_readme_moves_and_has_its_rows(commands: Commands, settings: Settings) -> None:
-    readme = Path(__file__).parents[2] / "README.md"
-    subcommands = []
-    for step in follow_live_steps(readme, commands.folder, commands.environment):
+def follow_readme(heading: str, commands: Commands, settings: Settings) -> list[list[Any]]:
+    """Run the commands of a section, and return the rows of its CQL statements."""
+    section = Section(DOCS.parent / "README.md", heading)
+    for step in follow_live_steps(section, commands.folder, commands.environment):
         step.run(commands.folder, commands.environment)
-        subcommands.append(step.line.split()[1])
-    assert subcommands == ["up", "import", "sql"]
-
-    statements = re.findall(r"^SELECT .* FROM fluvial\..*;", readme.read_text(encoding="utf-8"), re.M)
+    statements = re.findall(r"^SELECT [^;]*? FROM fluvial\.[^;]*;", section.read_text(), re.M)
     with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
-        typical = [[row.typical for row in session.execute(cql.replace("fluvial.", ""))] for cql in statements]
-    assert typical == [[20.5], [20.5]]
+        return [list(session.execute(cql.replace("fluvial.", ""))) for cql in statements]
+
+
+def test_readme_runs_the_shipped_applications(commands: Commands, settings: Settings) -> None:
+    minutes, hashtags = follow_readme("Run sensors and a social feed", commands, settings)
+    assert [row.count for row in minutes] == [6, 6, 6]
+    assert [row.count for row in hashtags] == [2]
+    assert "Conflict" not in commands.run("dead-letters", "list").out
+
+
+def test_view_of_the_readme_moves_and_has_its_rows(commands: Commands, settings: Settings) -> None:
+    results = follow_readme("Write your own view", commands, settings)
+    assert [[row.typical for row in rows] for rows in results] == [[20.5], [20.5]]
 
 
 def test_join_of_the_tutorial_moves_and_a_new_table_takes_events(commands: Commands) -> None:
@@ -152,7 +161,7 @@ def test_topic_has_rows_after_up(commands: Commands, settings: Settings) -> None
         producer.produce(topic, json.dumps({"shop": "a", "time": f"2026-03-01T10:0{minute}:00Z", "amount": 1.5}))
     assert producer.flush(60) == 0
 
-    (commands.folder / "views.sql").write_text(commands.run("infer", topic, "--sql").out)
+    (commands.folder / "views.sql").write_text(commands.run("infer", topic).out)
     commands.run("up", "views.sql")
 
     assert read_value(commands, f"SELECT sum(row_count) FROM {topic}_hour") == "3"

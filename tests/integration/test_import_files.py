@@ -1,4 +1,4 @@
-"""`fluvial import` with a real Kafka: every event is published once with its key, and ticks close all windows."""
+"""`fluvial import` with a real Kafka: every event is published once with its key."""
 
 import csv
 import gzip
@@ -13,23 +13,17 @@ from typing import Any
 
 import pytest
 
-from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.transport.partitioner import partition_for
-from fluvial.base.transport.registry import Registry
 from fluvial.operations.imports.importing import ImportSummary, import_files, import_plan
-from fluvial.pipelines.oracle.oracle import Record, run
-from fluvial.pipelines.shipped import AUTHOR_SESSIONS, SENSOR_HOUR, SENSOR_MINUTE
 from fluvial.producers.convert.privacy import pseudonym_keys
-from fluvial.producers.event_topics import completing_pipelines, event_topic
+from fluvial.producers.event_topics import event_topic
 from fluvial.producers.files.conflicts import MergedSeriesError
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.settings import GatewaySettings, KafkaSettings, RegistrySettings, Settings
-from fluvial.stream_apps.declare.declaration import Declaration
-from fluvial.stream_apps.plan.graph import Catalog
+from support.built_in_topics import built_in_catalog
 from support.importing import DATA, EDITS, MICROCLIMATE, POST, READING, UPLINKS, open_source
-from support.kafka_oracle import partitions_of, read_partition
-from support.kafka_oracle import registry as schemas_by_id
+from support.logged_sensors import LoggedEvent, read_events
 from support.real_data import MICROCLIMATE_MEASURES, lorawan_frames, microclimate, wikipedia_edits
 from support.transport import fresh_topic
 
@@ -37,7 +31,6 @@ pytestmark = pytest.mark.integration
 
 REAL_EDITS = replace(EDITS, hashes={"post_id": ("time", "channel", "user", "page", "delta")})
 PARTITIONS = 4
-MAX_ORACLE_RECORDS = 1_000
 
 
 @pytest.fixture
@@ -55,84 +48,34 @@ def target_topic(kafka: KafkaSettings) -> Iterator[str]:
 
 async def import_and_read(
     settings: Settings, topic: str, event: str, request: ImportRequest, paths: list[Path], rejected: Path
-) -> tuple[ImportSummary, dict[int, list[Record]], Catalog]:
-    """Import files, with ticks at the end. Return the summary, the records of each partition, and the catalog."""
-    pipelines = [AUTHOR_SESSIONS] if event == POST else [SENSOR_MINUTE, SENSOR_HOUR]
-    # The oracle computes counts quickly, and they are sufficient here.
-    counting = tuple(replace(p, source=topic, aggregates=("count",), early_ms=0) for p in pipelines)
-    catalog = Catalog([Declaration(counting)])
-    target = event_topic(catalog, topic)
-    with Registry(settings.registry) as registry:
-        registry.register(f"{topic}-value", load_schema(event))
+) -> tuple[ImportSummary, list[LoggedEvent]]:
+    """Import files. Return the summary, and the events in the topic."""
+    catalog = built_in_catalog()
+    target = event_topic(catalog, topic, event)
     sources = [open_source(p) for p in paths]
-    summary = await import_files(
-        settings,
-        catalog,
-        target,
-        import_plan(target, request, sources),
-        sources,
-        completing=completing_pipelines(catalog, target),
-        rejected_directory=rejected,
-    )
-    schemas, brokers = schemas_by_id(settings.registry.url), settings.kafka.brokers
-    log = {p: read_partition(brokers, schemas, topic, p) for p in partitions_of(brokers, topic)}
-    # The only record with an empty key is the tick that reads the broker's clock.
-    assert [r.kind for records in log.values() for r in records if r.key == b""] == ["keyed_tick"]
-    return summary, {p: [r for r in records if r.key != b""] for p, records in log.items()}, catalog
+    plan = import_plan(target, request, sources)
+    summary = await import_files(settings, catalog, target, plan, sources, rejected_directory=rejected)
+    return summary, read_events(settings, topic, [0] * PARTITIONS)
 
 
 @pytest.mark.parametrize("times", [(0, 0, 1, 1), (1, 0, 1, 0)], ids=["ordered", "sorted by the import"])
 async def test_nothing_is_published_if_two_sensors_would_merge(
     settings: Settings, target_topic: str, tmp_path: Path, times: tuple[int, ...]
 ) -> None:
-    catalog = Catalog([Declaration((replace(SENSOR_MINUTE, source=target_topic),))])
-    target = event_topic(catalog, target_topic)
-    with Registry(settings.registry) as registry:
-        registry.register(f"{target_topic}-value", load_schema(READING))
     path = tmp_path / "f.csv"
     rows = [f"s,probe{i},t,2024-06-01T08:0{minute}:00Z,{i}\n" for i, minute in enumerate(times)]
     path.write_text("sensor_id,probe,metric,event_time,value\n" + "".join(rows))
-    sources = [open_source(path)]
     with pytest.raises(MergedSeriesError, match="the column probe tells them apart"):
-        await import_files(settings, catalog, target, import_plan(target, ImportRequest(), sources), sources)
-    schemas, brokers = schemas_by_id(settings.registry.url), settings.kafka.brokers
-    log = [r for p in partitions_of(brokers, target_topic) for r in read_partition(brokers, schemas, target_topic, p)]
-    assert [r for r in log if r.kind == "event"] == []
+        await import_and_read(settings, target_topic, READING, ImportRequest(), [path], tmp_path)
+    assert read_events(settings, target_topic, [0] * PARTITIONS) == []
 
 
-def events_of(found: dict[int, list[Record]], key: str) -> list[dict[str, Any]]:
+def events_of(found: list[LoggedEvent], key: str) -> list[dict[str, Any]]:
     """Return all events. Assert that ``key`` is the field in their record keys, and that Java's partitioner agrees."""
-    events = []
-    for partition, records in found.items():
-        event_records = [r for r in records if r.kind == "event"]
-        assert all(r.event is not None and r.key == r.event[key].encode() for r in event_records)
-        keys = spans_from_strings([r.key for r in event_records])
-        assert (partition_for(keys, PARTITIONS) == partition).all()
-        events += [dict(r.event or {}) for r in event_records]
-    return events
-
-
-def assert_windows_are_closed(found: dict[int, list[Record]], catalog: Catalog, summary: ImportSummary) -> None:
-    """Assert that the ticks are the last records, and that the oracle has no open window after them.
-
-    The oracle is slow: if there are many records, only the smallest partition is checked.
-    """
-    ticks = 0
-    smallest = min((p for p in found if found[p]), key=lambda p: len(found[p]))
-    for partition, records in found.items():
-        kinds = [r.kind for r in records]
-        first = next((i for i, k in enumerate(kinds) if k != "event"), len(kinds))
-        keyed = [r for r in records[first:] if r.kind == "keyed_tick"]
-        assert kinds[first:] == ["keyed_tick"] * len(keyed) + ["tick"] * bool(first)
-        assert {r.key for r in keyed} == {r.key for r in records[:first]}
-        ticks += len(kinds) - first
-        for pipeline in catalog.engine.pipelines if len(records) < MAX_ORACLE_RECORDS or partition == smallest else ():
-            result = run(pipeline, records, partition=partition, exhausted=True)
-            assert all(row["final"] for row in result.rows)
-            assert result.ledger.dead_lettered == 0
-            if pipeline.time == "key":
-                assert result.ledger.aggregated + result.ledger.duplicates + result.ledger.late == first
-    assert ticks == summary.ticks
+    assert all(event.key == event.fields[key].encode() for event in found)
+    keys = spans_from_strings([event.key for event in found])
+    assert partition_for(keys, PARTITIONS).tolist() == [event.partition for event in found]
+    return [event.fields for event in found]
 
 
 @pytest.mark.parametrize(
@@ -147,7 +90,7 @@ async def test_wide_csv_of_street_sensors_becomes_readings(
     file_of: Callable[[], Path], request_: ImportRequest, settings: Settings, target_topic: str, tmp_path: Path
 ) -> None:
     path = file_of()
-    summary, found, catalog = await import_and_read(settings, target_topic, READING, request_, [path], tmp_path)
+    summary, found = await import_and_read(settings, target_topic, READING, request_, [path], tmp_path)
     events = events_of(found, "sensor_id")
     rejected = _rejected_lines(tmp_path)
     expected: Counter[tuple[str, str, int, float]] = Counter()
@@ -169,7 +112,6 @@ async def test_wide_csv_of_street_sensors_becomes_readings(
     assert (file_summary.events, file_summary.nulls, file_summary.rejected + file_summary.dropped) == (
         expected.total(), nulls, len(rejected),
     )  # fmt: skip
-    assert_windows_are_closed(found, catalog, summary)
 
 
 @pytest.mark.trial
@@ -178,7 +120,7 @@ async def test_lorawan_frames_become_readings_with_the_frame_counter(
     file_of: Callable[[], Path], settings: Settings, target_topic: str, tmp_path: Path
 ) -> None:
     paths = [file_of()]
-    summary, found, catalog = await import_and_read(settings, target_topic, READING, UPLINKS, paths, tmp_path)
+    summary, found = await import_and_read(settings, target_topic, READING, UPLINKS, paths, tmp_path)
     events = events_of(found, "sensor_id")
     expected: Counter[tuple[str, int, int, str, float]] = Counter()
     for path in paths:
@@ -195,7 +137,6 @@ async def test_lorawan_frames_become_readings_with_the_frame_counter(
     actual = Counter((e["sensor_id"], e["sequence"], e["event_time"], e["metric"], e["value"]) for e in events)
     assert actual == expected
     assert summary.events == expected.total()
-    assert_windows_are_closed(found, catalog, summary)
 
 
 @pytest.mark.parametrize("file_of", [lambda: DATA / "edits.ndjson", wikipedia_edits])
@@ -207,7 +148,7 @@ async def test_edits_become_posts_with_one_hashtag(
     request = REAL_EDITS if file_of is wikipedia_edits else EDITS
     gateway_settings = settings.gateway.model_copy(update={"pseudonyms": f"{target_topic}:author_id"})
     settings = settings.model_copy(update={"gateway": gateway_settings})
-    summary, found, catalog = await import_and_read(settings, target_topic, POST, request, [path], tmp_path)
+    summary, found = await import_and_read(settings, target_topic, POST, request, [path], tmp_path)
     events = events_of(found, "author_id")
     expected: Counter[tuple[Any, ...]] = Counter()
     (key,) = pseudonym_keys(settings.gateway.pseudonym_keys)
@@ -222,7 +163,6 @@ async def test_edits_become_posts_with_one_hashtag(
     assert actual == expected
     assert summary.events == expected.total()
     assert not _rejected_lines(tmp_path)
-    assert_windows_are_closed(found, catalog, summary)
 
 
 def _rejected_lines(directory: Path, path: Path | None = None) -> set[int | tuple[int, str]]:

@@ -60,7 +60,7 @@ async def test_two_deployments_run_side_by_side(cluster_settings, monkeypatch, t
 
             assert await means.backfill(READINGS, readings("hall", 1, 2, 6, 10) + readings("attic", 5)) == 5
             assert await means.backfill(READINGS, []) == await means.publish(READINGS, []) == 0
-            await peaks.update_lookup(FLOORS, [{"room": "hall", "floor": 3, "valid_from": NOON}])
+            await peaks.publish(FLOORS, [{"room": "hall", "floor": 3, "valid_from": NOON}])
             async with means.running(), peaks.running():
                 assert signal.getsignal(signal.SIGTERM) == process_state[0]
                 await peaks.backfill("rooms", readings("hall", 7, 9))

@@ -18,6 +18,11 @@ from fluvial.errors import FluvialError
 from fluvial.operations.imports import importing
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.files.importing import SeriesCounter
+from fluvial.settings import Settings
+from fluvial.stream_apps.plan import applied_loading
+from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
+from fluvial.stream_apps.plan.graph import Catalog
+from support.built_in_topics import built_in_catalog
 from support.importing import rows
 
 T0, T1, T2 = (f"2024-05-01T10:0{minute}:00Z" for minute in range(3))
@@ -53,12 +58,17 @@ class ImportCommand:
         with (
             mock.patch.object(SeriesCounter, "add", collect),
             mock.patch.object(importing, "accepts_connections", return_value=False),
+            mock.patch.object(applied_loading, "load_applied_catalog", self._load_catalog),
             redirect_stdout(output),
             redirect_stderr(output),
         ):
             _command()([self._topic, *arguments, "--dry-run"], standalone_mode=False)
         self.output = output.getvalue()
         return events
+
+    @staticmethod
+    def _load_catalog(settings: Settings) -> Catalog:
+        return load_applied_catalog(settings) if settings.worker.declarations else built_in_catalog()
 
     def readings(self, *arguments: str) -> list[Reading]:
         """Return the readings that an import would publish, sorted."""

@@ -79,7 +79,7 @@ def follow_live_steps(page: Path | Section, folder: Path, environment: Mapping[s
                 step.check(printed)
                 assert '"accepted":0' not in printed_by(find_curl(printed), folder, environment)
                 _wait_for_other_rows(printed, "")
-            elif step.line.startswith("fluvial simulate"):
+            elif step.line.startswith("fluvial simulate") and "--events" not in step.line:
                 former_rows = read_shown_rows(printed)
                 with open_terminal(step.line, folder, environment) as terminal:
                     terminal.wait_for("Sending simulated")

@@ -1,14 +1,31 @@
-"""Read the events of single sensors from Kafka with a plain reader."""
+"""Read events from Kafka with its stock client and a plain Avro reader."""
 
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
-from fluvial.base.formats.avro.schema import SCHEMA_DIR
-from fluvial.operations.audit.plain_reading import read_messages
+from fluvial.operations.audit.plain_reading import read_messages, unframed
 from fluvial.settings import Settings
-from support.kafka_oracle import decode_message, reader_schema, registry
+from support.kafka_oracle import registry
 from support.transport import ends
 
 READINGS = "iot.readings"
+
+
+class LoggedEvent(NamedTuple):
+    partition: int
+    key: bytes | None
+    fields: dict[str, Any]
+
+
+def read_events(settings: Settings, topic: str, start_offsets: Sequence[int]) -> list[LoggedEvent]:
+    """Return the events from an offset of each partition on, partition after partition."""
+    schemas = registry(settings.registry.url)
+    return [
+        LoggedEvent(partition, message.key(), unframed(value, schemas, None))
+        for partition, offset in enumerate(start_offsets)
+        for message in read_messages({"bootstrap.servers": settings.kafka.brokers}, topic, partition, begin=offset)
+        if (value := message.value()) is not None
+    ]
 
 
 class LoggedSensors:
@@ -20,13 +37,5 @@ class LoggedSensors:
 
     def events(self, sensor: str) -> list[dict[str, Any]]:
         """Return the events of a sensor in log order."""
-        schemas = registry(self._settings.registry.url)
-        reader = reader_schema("fluvial.iot.SensorReading", SCHEMA_DIR)
-        connection = {"bootstrap.servers": self._settings.kafka.brokers}
-        found = [
-            decode_message(m, schemas, reader).event
-            for partition, offset in enumerate(self._start_offsets)
-            for m in read_messages(connection, READINGS, partition, begin=offset)
-            if m.key() == sensor.encode()
-        ]
-        return [dict(e) for e in found if e is not None]
+        events = read_events(self._settings, READINGS, self._start_offsets)
+        return [event.fields for event in events if event.key == sensor.encode()]

@@ -98,11 +98,10 @@ def copy_deployment(cluster: Settings, folder: Path, external: str) -> Iterator[
     file = folder / f"{unique_topic('copy').replace('-', '_')}.py"
     file.write_text(
         f"from fluvial import *\nTOPIC = Topic('orders', 'Order', 'id', source={external})\n"
-        "COUNTS = Pipeline(source=TOPIC, key='id', window=Tumbling(60_000), table='counts')\n"
-        f"DECLARATION = Declaration(COUNTS, schemas={schema_with()!r})\n"
+        f"DECLARATION = Declaration(topics=[TOPIC], schemas={schema_with()!r})\n"
     )
     with separate_deployment(cluster, "copy") as settings:
-        worker = {"declarations": str(file), "shipped": False, "tick_seconds": 0.2}
+        worker = {"declarations": str(file), "shipped": False}
         settings = configured(settings, kafka={"partitions": 2, "session_seconds": 6.0}, worker=worker)
         settings = configured(settings, gateway={"pseudonyms": ""})
         catalog = load_catalog(settings)

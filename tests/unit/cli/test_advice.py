@@ -39,13 +39,6 @@ def test_key_with_known_names_has_no_warning(commands):
     assert commands.run("keys", "add", "school", "--publish=readings", "--publish=iot.readings", *options).err == ""
 
 
-def test_key_for_the_versions_of_a_lookup_has_no_warning(tmp_path):
-    declaration = Path(__file__).parents[2] / "containers" / "application" / "office.py"
-    commands = Commands(environment(Settings(worker=WorkerSettings(declarations=str(declaration)))), tmp_path)
-    assert commands.run("keys", "add", "office", "--publish=fluvial.lookup.rooms").err == ""
-    assert "did you mean" in commands.run("keys", "add", "other", "--publish=fluvial.lookup.room").err
-
-
 @pytest.mark.parametrize("name", ["all", "raw:all", "raw:meters", "pipeline", "Table:meters"])
 def test_key_with_a_name_that_is_no_permission_is_refused(commands, name):
     assert "all-views, all-tables" in commands.run("keys", "add", "school", "--read", name, code=1).err
@@ -76,10 +69,6 @@ def test_simulation_into_a_table_names_only_its_own_options(commands):
     error = commands.run("simulate", "sensors", "--topic", "readings", "--events", "1", code=1).err
     assert "remove --topic" in error
     assert "--event" not in error
-
-
-def test_replay_of_a_view_points_to_the_guide(commands):
-    assert "docs/backfills.md" in commands.run("replay", "building_day", "--from", "-1d", code=1).err
 
 
 @pytest.mark.parametrize("path", [DOCS / "reference/results.md", DOCS.parent / "examples/copy_view.py"])

@@ -131,7 +131,6 @@ def test_bounded_run_has_the_options_of_a_run_and_fails_if_interrupted(
         given.append((settings, accepted))
         return code == 0
 
-    monkeypatch.setattr("fluvial.stream_apps.log.replays.check_generation", lambda *_: None)
     monkeypatch.setattr("fluvial.services.together.run_until_caught_up", run)
     monkeypatch.setattr("fluvial.deployment.changes.declarations.load_service_catalog", load_catalog)
     with pytest.raises(SystemExit) as e:

@@ -37,7 +37,7 @@ def test_module_is_named_with_its_interpreter(monkeypatch: pytest.MonkeyPatch) -
     assert program_name() == f"{sys.executable} -m fluvial"
 
 
-@pytest.mark.parametrize("argument", [FIRST_HOUR, "#en.wikipedia", "it's $HOME", "plain"])
+@pytest.mark.parametrize("argument", [FIRST_HOUR, "#rain", "it's $HOME", "plain"])
 def test_printed_arguments_can_be_pasted_into_a_shell(argument: str) -> None:
     assert shlex.split(quote(argument)) == [argument]
     assert quote(argument).startswith('"') == (argument == FIRST_HOUR)

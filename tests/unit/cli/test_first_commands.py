@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from fluvial.cli.options import declarations_file
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings, load_settings
 from support.commands import Commands, environment
@@ -98,3 +99,39 @@ def test_infer_names_the_option_for_a_list_of_readings(tmp_path):
     exploded = commands.run("infer", "batches.ndjson", "--explode", "values")
     assert "avg(values_temp)" in exploded.out
     assert "run this with" not in exploded.err
+
+
+@pytest.mark.parametrize(("topic", "application"), [("iot.readings", "iot"), ("social.posts", "social")])
+def test_infer_prints_the_file_that_up_takes_for_a_shipped_application(
+    commands: Commands, topic: str, application: str
+) -> None:
+    assert commands.run("infer", topic).out == declarations_file(application).read_text(encoding="utf-8")
+
+
+def test_own_file_hides_the_shipped_application_of_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("iot").touch()
+    Path("social").mkdir()
+    assert declarations_file("iot") == Path("iot")
+    assert declarations_file("social").name == "social.sql"
+
+
+def test_explain_prints_the_statement_of_a_named_view(commands: Commands) -> None:
+    statement = "CREATE MATERIALIZED VIEW v WITH (key = 'k') AS\nSELECT k, ';' AS mark FROM t"
+    (commands.folder / "views.sql").write_text(f"{TABLE}\n-- A comment.\n{statement}")
+    assert commands.run("explain", "views.sql", "v").out.endswith(f"\n\n{statement};\n")
+    assert "CREATE" not in commands.run("explain", "views.sql").out
+
+
+def test_explain_prints_the_statement_that_a_pipeline_stands_for(commands: Commands) -> None:
+    (commands.folder / "counted.py").write_text(
+        "from fluvial import Declaration, Pipeline, Tumbling\n"
+        "DECLARATION = Declaration(Pipeline('iot.readings', key='sensor_id', window=Tumbling(60_000), table='counts'))\n"
+    )
+
+    def explain(file: str) -> dict[str, str]:
+        return json.loads(commands.run("explain", file, "counts", "--format=json").out)[-1]
+
+    translated = explain("counted.py")
+    (commands.folder / "counted.sql").write_text(translated["sql"])
+    assert explain("counted.sql")["digest"] == translated["digest"]

@@ -37,10 +37,6 @@ def stop(*_: Any, **__: Any) -> None:
     ("arguments", "warning"),
     [
         (["series", "t", "p", "--rebuild", "--limit", "5"], "Without effect with --rebuild: PREFIX, --limit"),
-        (
-            ["replay", "sensor_minute", "--resume", "--from", "-1h", "--lateness", "declared"],
-            "Without effect with --resume, which keeps what the replay was started with: --from, --lateness",
-        ),
         (["audit", "--limit", "5"], "Without effect without --recompute: --limit"),
         (["audit", "--recompute", "--seed", "5"], "Without effect without --sample: --seed"),
         (["series", "--after", "k"], "Without effect without a view: --after"),
@@ -52,7 +48,6 @@ def test_options_without_effect_are_listed(
 ) -> None:
     for name in (
         "sinks.series_catalogue.rebuild_series",
-        "pipelines.replay.run.ReplayRun",
         "operations.audit.auditor.Auditor",
     ):
         monkeypatch.setattr(f"fluvial.{name}", stop)

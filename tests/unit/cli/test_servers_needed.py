@@ -24,12 +24,6 @@ assert isinstance(GROUP, TyperGroup)
 COMMANDS = dict(commands(GROUP))
 # Required arguments of each command, and options with which it needs the most servers.
 ARGUMENTS = {
-    "lookups delete": ["meters", "flat-1"],
-    "lookups history": ["meters"],
-    "lookups load": ["meters", "meters.csv"],
-    "lookups set": ["meters", "flat-1", "building=north"],
-    "lookups show": ["meters"],
-    "alerts check": ["--correct"],
     "archive": ["iot.readings", "--to", "archive", "--decoded"],
     "audit": ["--recompute"],
     "compare": ["room_day"],
@@ -39,9 +33,7 @@ ARGUMENTS = {
     "import": ["iot.readings", "events.csv"],
     "infer": ["orders"],
     "plot": ["sensor_minute"],
-    "promote": ["sensor_minute", "side"],
     "query": ["sensor_minute"],
-    "replay": ["sensor_minute"],
     "simulate": ["sensors"],
     "storage backup": ["backup"],
     "storage restore": ["."],
@@ -57,7 +49,7 @@ ANSWERING = {"kafka": kafka_port, "registry": http_port, "cassandra": cassandra_
 def needed(name: str, *options: str) -> tuple[Server, ...]:
     """Return the servers that a command needs with some options."""
     needs = NEEDS[name]
-    given = dict.fromkeys(("correct", "decoded", "recompute", "dry_run"), False) | {"topic": "orders"}
+    given = dict.fromkeys(("decoded", "recompute", "dry_run"), False) | {"topic": "orders", "sample": None}
     return needs(given | {o.strip("-").replace("-", "_"): True for o in options}) if callable(needs) else needs
 
 

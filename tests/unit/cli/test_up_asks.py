@@ -10,12 +10,9 @@ from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
 from fluvial.settings import DECLARATIONS_FILE, Settings
-from fluvial.stream_apps.plan.engine_graph import EngineGraph
 from support.commands import Commands, environment
 
-CATALOG = mock.Mock(
-    engine=EngineGraph(), tables={}, notices=(), select_notices=lambda names: (), external_topics=lambda names: ()
-)
+CATALOG = mock.Mock(tables={}, notices=(), select_notices=lambda names: (), external_topics=lambda names: ())
 REMOVAL = Change("totals", "remove", 0)
 LOSS = Change("t", "alter", 0, losses=("some values",))
 

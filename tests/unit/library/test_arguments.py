@@ -33,13 +33,13 @@ def test_settings_are_dotted_nested_or_an_object(settings):
     app = Fluvial(ROOMS, settings)
 
     assert (app.settings.kafka.partitions, app.settings.worker.group) == (2, "a-fluvial-worker")
-    assert [pipeline.name for pipeline in app.catalog.engine.pipelines] == ["room_minute", "house_minute"]
+    assert [view.name for view in app.catalog.views] == ["room_minute", "house_minute"]
     assert repr(settings) == before
 
 
-def test_shipped_pipelines_run_without_a_declaration_or_on_request():
-    for app in (Fluvial(), Fluvial(ROOMS, {"worker.shipped": True})):
-        assert "sensor_minute" in [pipeline.name for pipeline in app.catalog.engine.pipelines]
+def test_shipped_views_run_without_a_declaration_or_on_request():
+    for app in (Fluvial(), Fluvial(ROOMS, {"worker.shipped": "iot"})):
+        assert "sensor_minute" in [view.name for view in app.catalog.views]
 
 
 @pytest.mark.parametrize(

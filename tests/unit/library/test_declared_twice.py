@@ -25,7 +25,7 @@ def module(tmp_path):
 
 def test_the_same_declaration_counts_once(module):
     catalog = Fluvial(runpy.run_path(module)["DECLARATION"], {"worker.declarations": module}).catalog
-    assert [declared.name for declared in (*catalog.engine.pipelines, *catalog.engine.alerts)] == ["warm", "warm"]
+    assert sorted(view.name for view in catalog.views) == ["alert_warm", "warm"]
 
 
 def test_a_different_one_is_refused_with_both_places(module):

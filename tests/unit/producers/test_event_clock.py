@@ -1,6 +1,6 @@
 """The clock of gateways and feeds on machines with a wrong time."""
 
-from fluvial.producers.ticks import clock_from
+from fluvial.producers.kafka_clock import clock_from
 
 HOUR_NS = 3_600_000_000_000
 

@@ -16,13 +16,13 @@ from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.cli.simulate import _choose_kind
 from fluvial.errors import FluvialError
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.gateway.validation import EventValidator
 from fluvial.producers.simulated_tables.stream import NumberedEvents, SimulatedTables
 from fluvial.producers.simulation import SimulationError
 from fluvial.services.table_simulation import find_tables, list_joined_tables, list_writable_tables
 from fluvial.stream_apps.plan.graph import Catalog
+from support import built_in_topics
 from support.markdown import tutorial_views
 
 ROOT = Path(__file__).parents[3]
@@ -186,13 +186,13 @@ def test_later_simulation_repeats_no_identity():
     [
         (["sensors"], None, [], "tables"),
         (["sensors"], "other", [], "sensors"),
-        (["sensors"], None, [DECLARATION], "sensors"),
-        (["sensors"], "sensors", [DECLARATION], "tables"),
+        (["sensors"], None, [built_in_topics.SQL], "sensors"),
+        (["sensors"], "sensors", [built_in_topics.SQL], "tables"),
         (["posts"], None, [], "posts"),
     ],
 )
 def test_table_does_not_hide_the_shipped_events_of_its_name(names, topic, declarations, kind):
-    catalog = Catalog([*declarations, Declaration.from_sql("CREATE TABLE sensors (id VARCHAR PRIMARY KEY);")])
+    catalog = declare("".join([*declarations, "CREATE TABLE sensors (id VARCHAR PRIMARY KEY);"]))
     assert _choose_kind(catalog, names, topic) == kind
 
 

@@ -4,7 +4,7 @@ from unittest import mock
 
 import numpy as np
 
-from fluvial import Count, Declaration, Pipeline, Tumbling
+from fluvial import Declaration
 from fluvial.base.formats.columnar.columns import longs
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.errors import CheckpointError
@@ -21,9 +21,9 @@ TABLE = Declaration.from_sql(
 KEYS = records_of([b""] * 8, [b"m%d" % number for number in range(8)]).key
 
 
-def check_events(time_ms, *answers, declarations=(TABLE,)):
+def check_events(time_ms, *answers):
     """Return the rejected rows and the notes. ``answers`` are the horizons before and after publishing."""
-    catalog = Catalog(declarations)
+    catalog = Catalog([TABLE])
     check = HorizonCheck(
         catalog, catalog.tables["readings"], None, mock.Mock(side_effect=answers), DEFAULT_CLIENTS.now_ms
     )
@@ -51,15 +51,6 @@ def test_unreadable_horizon_is_reported_for_old_events_only():
     error = CheckpointError("no permission")
     assert "horizon cannot be read: no permission" in check_events(1000, error, error)[1]
     assert check_events(1 << 50, error) == ([], "")
-
-
-def test_pipelines_still_get_expired_events():
-    pipeline = Pipeline(
-        source="readings", key="meter", window=Tumbling(60_000), aggregates={"n": Count()}, table="minutes"
-    )
-    rejected_rows, notes = check_events(1000, [2000], declarations=(TABLE, Declaration([pipeline])))
-    assert rejected_rows == []
-    assert "refuse 8 expired events" in notes
 
 
 def test_changing_table_refuses_old_rows_but_no_deletions():

@@ -5,27 +5,25 @@ from typing import Any
 
 import pytest
 
+from fluvial import Declaration
 from fluvial.base.transport.messages import PlainRecord
-from fluvial.cli.infer import declaration_text
+from fluvial.cli.infer import sql_text
 from fluvial.producers.external.inference import Suggestion, suggest
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.sampling import InferenceError, detect_format
-from fluvial.stream_apps.plan.graph import Catalog
 from support.external import NOON, NOON_MS, TIME, source_records
 
 
 def suggested(documents: list[dict[str, Any]], key: str = "", timestamp: int = NOON_MS) -> Suggestion:
-    """Return the suggestion, after checking that its text is a declaration of the same topic."""
+    """Return the suggestion, after checking that its text declares a table with the same source and fields."""
     records = [
         PlainRecord(i, timestamp, str(document[key]).encode() if key else None, json.dumps(document).encode())
         for i, document in enumerate(documents)
     ]
     suggestion = suggest("shop-orders.v1", "json", JsonFormat(), [source_records(records)], None)
-    module: dict[str, Any] = {}
-    exec(declaration_text(suggestion), module)
-    catalog = Catalog([module["DECLARATION"]])
-    assert catalog.external_topics() == (suggestion.topic,)
-    assert catalog.schema_of(suggestion.topic.name) == suggestion.schema
+    [table] = Declaration.from_sql(sql_text(suggestion)).tables
+    assert table.source == suggestion.topic.source
+    assert [column.name for column in table.columns] == [field["name"] for field in suggestion.schema["fields"]]
     return suggestion
 
 
@@ -127,11 +125,11 @@ def test_change_data_gets_a_warning_and_no_sum(
     document: dict[str, Any], kind: str, group: str | None, event_time: str
 ) -> None:
     suggestion = suggested([document])
-    assert "Sum" not in declaration_text(suggestion)
+    assert "sum(" not in sql_text(suggestion)
     assert kind in suggestion.kind.description
-    assert "every version of a row" in suggestion.notes[0]
+    assert "sums count a row repeatedly" in sql_text(suggestion)
     assert (suggestion.view.groups, suggestion.topic.event_time) == ((group,) if group else (), event_time)
-    assert "schema_type" not in declaration_text(suggestion)
+    assert "schema_type" not in sql_text(suggestion)
 
 
 def test_tombstones_and_compaction_show_that_records_replace_each_other() -> None:

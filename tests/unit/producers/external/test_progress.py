@@ -10,7 +10,7 @@ from fluvial.errors import PipelineError
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.positions import CopyPosition
-from fluvial.producers.external.progress import QUIET_MS, CopyCounts, SourceWatermark
+from fluvial.producers.external.progress import CopyCounts, CopyProgress
 from fluvial.producers.external.resuming import SourceLostError, resume
 from support.external import NOON, NOON_MS, schema_with, source_records
 
@@ -68,25 +68,15 @@ def test_a_recreated_source_needs_a_decision_but_a_lost_copy_is_made_again() -> 
     assert resumed(stored, "all") == resumed(replace(stored, source_id="s1", topic_id="t0")) == {0: 10, 1: 0}
 
 
-def test_a_time_is_announced_when_all_that_the_source_had_then_is_copied() -> None:
-    progress = SourceWatermark(lambda: NOON_MS)
+def test_a_copy_has_reached_a_time_when_all_that_the_source_had_then_is_copied() -> None:
+    progress = CopyProgress()
     progress.note_commit({0: 0, 1: 0})
     progress.note_ends(NOON_MS - 9_000, {0: 5, 1: 5})
     progress.note_ends(NOON_MS - 1_000, {0: 9, 1: 5})
-    progress.note_commit({0: 7, 1: 4}, NOON_MS)
+    progress.note_commit({0: 7, 1: 4})
     assert (progress.copied_until_ms, progress.lag) == (None, 3)
-    progress.note_commit({0: 7, 1: 5}, NOON_MS)
-    assert progress.tick_ms() == NOON_MS - 9_000
-
-
-def test_ticks_wait_while_history_arrives() -> None:
-    now_ms = NOON_MS
-    progress = SourceWatermark(lambda: now_ms)
-    progress.note_commit({0: 5}, NOON_MS - 86_400_000)
-    progress.note_ends(now_ms, {0: 5})
-    assert progress.tick_ms() == NOON_MS - 86_400_000
-    now_ms += QUIET_MS
-    assert progress.tick_ms() == NOON_MS
+    progress.note_commit({0: 7, 1: 5})
+    assert progress.copied_until_ms == NOON_MS - 9_000
 
 
 @pytest.mark.parametrize(

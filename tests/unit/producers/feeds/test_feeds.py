@@ -287,3 +287,11 @@ def test_hashtags_are_extracted_from_text(text: str, tags: list[str]) -> None:
 
 def test_empty_batch_is_valid() -> None:
     assert isinstance(event_validator(POSTS).from_objects([], 0).values, Spans)
+
+
+def test_line_of_ndjson_can_delete_a_post() -> None:
+    post = {"post_id": "1", "network": "n", "event_time": 5}
+    deletion = parse_post(post | {"text": "#gone", "deleted": True}, "c")
+    assert (deletion.kind, deletion.fields) == ("deletion", post | {"author_id": "unknown"})
+    assert parse_post(post | {"deleted": False}, "c") == parse_post(post, "c")
+    assert parse_post({"post_id": 1, "deleted": True}, "c").kind == "unreadable"

@@ -1,8 +1,7 @@
-"""Checks before an import: events that the worker would reject are rejected, late ones are counted."""
+"""Checks before an import: events that the worker would reject are rejected."""
 
 import json
 from collections.abc import Sequence
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -12,23 +11,18 @@ from typer.testing import CliRunner, Result
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.formats.columnar.records import Spans
-from fluvial.base.formats.durations import MINUTE_MS
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.cli import build_app
 from fluvial.operations.imports import importing
 from fluvial.operations.imports.event_check import ImportCheck
-from fluvial.pipelines.plan.graph import plan_topics
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.tasks.completion import completion_ticks
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.importing import FileSummary, Importer
 from fluvial.producers.files.rejections import RejectedFile
-from fluvial.producers.ticks import TIME_PROBE, broker_clock
-from fluvial.settings.clients import DEFAULT_CLIENTS
+from fluvial.producers.kafka_clock import TIME_PROBE, broker_clock
+from support.built_in_topics import built_in_catalog
 from support.importing import POST, READING, open_source, plan
-from support.shipped import SENSOR_MINUTE
 
 NOW = datetime(2026, 12, 16, tzinfo=UTC)
 NOW_MS = round(NOW.timestamp() * 1000)
@@ -61,35 +55,31 @@ class Publisher:
         pass
 
 
-def check(pipelines: Sequence[PlannedPipeline], topic: str = "iot.readings") -> ImportCheck:
-    return ImportCheck(plan_topics(pipelines)[topic], max_ahead_ms=300_000, clock_ms=lambda: NOW_MS)
+def check() -> ImportCheck:
+    return ImportCheck(built_in_catalog().plans()["iot.readings"], max_ahead_ms=300_000, clock_ms=lambda: NOW_MS)
 
 
-async def imported(
-    path: Path, preparation: EventEncoder, publisher: Publisher, event_time: str = "event_time"
-) -> tuple[FileSummary, Importer]:
-    importer = Importer(publisher, "t", preparation, event_time)  # type: ignore[arg-type]
+async def imported(path: Path, preparation: EventEncoder, publisher: Publisher) -> FileSummary:
+    importer = Importer(publisher, "t", preparation)  # type: ignore[arg-type]
     rejected = RejectedFile(path.with_suffix(".rejected.ndjson"))
-    return await importer.import_file(open_source(path), rejected, lambda _: None), importer
+    return await importer.import_file(open_source(path), rejected, lambda _: None)
 
 
-async def test_event_in_the_future_is_rejected_and_causes_no_tick(tmp_path: Path) -> None:
+async def test_event_in_the_future_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "monday.csv"
     times = [NOW - timedelta(days=2), NOW + timedelta(days=2000), NOW + timedelta(minutes=5)]
     path.write_text("sensor_id,metric,event_time,value\n" + "".join(f"pump,bar,{t.isoformat()},4\n" for t in times))
     preparation = EventEncoder(
         plan(ImportRequest(), READING, [open_source(path)]),
         Encoder(load_schema(READING), 1),
-        check=check([SENSOR_MINUTE]),
+        check=check(),
     )
     publisher = Publisher()
-    summary, importer = await imported(path, preparation, publisher)
+    summary = await imported(path, preparation, publisher)
     assert (summary.lines, summary.events, summary.rejected) == (3, 2, 1)
     assert dict(summary.reasons) == {"event_time: more than 300 s ahead of Kafka's clock: 2032-06-07T00:00:00.000Z": 1}
     assert json.loads((tmp_path / "monday.rejected.ndjson").read_text())["line"] == 3
     assert len(publisher.events) == 2
-    ticks = completion_ticks(*importer.latest.result(), "iot.readings", [SENSOR_MINUTE], 1, DEFAULT_CLIENTS.now_ms())
-    assert ticks.key_instant.tolist() == ticks.partition_instant.tolist() == [NOW_MS + 7 * MINUTE_MS]
 
 
 async def test_line_with_an_event_that_the_worker_rejects_is_rejected_as_a_whole(tmp_path: Path) -> None:
@@ -98,23 +88,10 @@ async def test_line_with_an_event_that_the_worker_rejects_is_rejected_as_a_whole
     preparation = EventEncoder(
         plan(ImportRequest(melt=("a", "b")), READING, [open_source(path)]),
         Encoder(load_schema(READING), 1),
-        check=check([SENSOR_MINUTE]),
+        check=check(),
     )
-    summary, _ = await imported(path, preparation, Publisher())
+    summary = await imported(path, preparation, Publisher())
     assert (summary.lines, summary.events, summary.rejected) == (2, 2, 1)
-
-
-async def test_fields_required_by_the_workers_pipelines_are_checked(tmp_path: Path) -> None:
-    path = tmp_path / "f.csv"
-    path.write_text(
-        "sensor_id,metric,event_time,value,unit\np,m,2026-01-01T00:00:00Z,1,C\np,m,2026-01-01T00:00:00Z,1,\n"
-    )
-    by_unit = replace(SENSOR_MINUTE, key=("sensor_id", "unit"))
-    preparation = EventEncoder(
-        plan(ImportRequest(), READING, [open_source(path)]), Encoder(load_schema(READING), 1), check=check([by_unit])
-    )
-    summary, _ = await imported(path, preparation, Publisher())
-    assert (summary.events, dict(summary.reasons)) == (1, {"field unit is null": 1})
 
 
 async def test_broker_time_is_requested_with_a_record_without_effect() -> None:
@@ -127,7 +104,7 @@ async def test_broker_time_is_requested_with_a_record_without_effect() -> None:
     assert abs(own() - datetime.now(UTC).timestamp() * 1000) < 60_000
 
 
-async def test_authors_are_pseudonyms_in_keys_values_and_ticks(tmp_path: Path) -> None:
+async def test_authors_are_pseudonyms_in_keys_and_values(tmp_path: Path) -> None:
     path, key, first = tmp_path / "posts.ndjson", PseudonymKey("b", b"k" * 32), PseudonymKey("a", b"j" * 32)
     post = {"author_id": "did:plc:ada", "network": "n", "event_time": NOW_MS, "text": "hello", "hashtags": []}
     ids = ["did:plc:ada/1", "did:plc:ada/*", "at://did:plc:ada/app.bsky.feed.post/1", "17", None]
@@ -140,10 +117,9 @@ async def test_authors_are_pseudonyms_in_keys_values_and_ticks(tmp_path: Path) -
         privacy=privacy_rules("social.posts", checked.fields, key, "social.posts:author_id", "", id_key=first),
     )
     publisher = Publisher()
-    _, importer = await imported(path, preparation, publisher)
+    await imported(path, preparation, publisher)
     ada = key.pseudonym(b"did:plc:ada")
     assert {k for k, _ in publisher.events} == {ada}
-    assert importer.latest.result()[0].bytes_at(0) == ada
     values = [v or b"" for _, v in publisher.events]
     assert not any(b"did:" in v for v in values)
     assert all(ada in v and b"hello" in v for v in values)
@@ -154,38 +130,22 @@ async def test_authors_are_pseudonyms_in_keys_values_and_ticks(tmp_path: Path) -
 
 
 @pytest.fixture
-def newest_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return files of two hours with a reading per minute: the second hour first, and each file newest first."""
+def without_kafka(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importing, "accepts_connections", lambda _: False)
+    monkeypatch.setattr("fluvial.stream_apps.plan.applied_loading.load_applied_catalog", lambda _: built_in_catalog())
     monkeypatch.chdir(tmp_path)
-    names = []
-    for hour in (9, 8):
-        rows = [f"s,t,2018-12-08T{hour:02}:{minute:02}:00Z,1\n" for minute in reversed(range(60))]
-        names.append(f"{hour}.csv")
-        (tmp_path / names[-1]).write_text("sensor_id,metric,event_time,value\n" + "".join(rows))
-    return names
 
 
 def dry_run(topic: str, files: Sequence[str]) -> Result:
     return CliRunner().invoke(build_app(), ["import", topic, *files, "--dry-run"])
 
 
-def test_import_names_the_pipelines_that_would_drop_late_events(
-    newest_first: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert "late events" not in dry_run("iot.readings", newest_first).output
-    monkeypatch.setenv("FLUVIAL_WORKER__REPAIR", "false")
-    result = dry_run("iot.readings", newest_first)
-    assert result.exit_code == 0, result.output
-    assert "late events are dropped by sensor_minute, sensor_hour, site_day." in result.output
-
-
-def test_dry_run_without_a_valid_line_fails_like_the_import(newest_first: list[str]) -> None:
+def test_dry_run_without_a_valid_line_fails_like_the_import(without_kafka: None) -> None:
     Path("bad.csv").write_text("sensor_id,metric,event_time,value\ns,t,2026-01-01T00:00:00Z,warm\n")
     assert dry_run("iot.readings", ["bad.csv"]).exit_code == 1
 
 
-def test_dry_run_creates_no_keys_and_lists_pseudonym_fields(newest_first: list[str]) -> None:
+def test_dry_run_creates_no_keys_and_lists_pseudonym_fields(without_kafka: None) -> None:
     post = {"post_id": "1", "author_id": "ada", "network": "n", "event_time": 1, "text": "x", "hashtags": ["a"]}
     times = [1_700_000_000_000, 1_600_000_000_000]
     Path("posts.ndjson").write_text("\n".join(json.dumps({**post, "event_time": t}) for t in times))
@@ -193,3 +153,10 @@ def test_dry_run_creates_no_keys_and_lists_pseudonym_fields(newest_first: list[s
     assert result.exit_code == 0, result.output
     assert "Replaced by pseudonyms, with the keys in fluvial-pseudonyms.keys: author_id\n" in result.output
     assert not list(Path().glob("*.keys"))
+
+
+def test_imported_deletions_get_the_pseudonyms_of_posts(without_kafka: None) -> None:
+    Path("deleted.csv").write_text("post_id,author_id,network,event_time\n1,ada,n,2026-01-01T00:00:00Z\n")
+    assert (
+        "with the keys in fluvial-pseudonyms.keys: author_id\n" in dry_run("social.deletions", ["deleted.csv"]).output
+    )

@@ -10,15 +10,14 @@ from support.import_command import T0, T1, T2, ImportCommand
 ONE_SENSOR = ("--constant", "sensor_id=s", "--map", "event_time=time", "--melt", "t")
 
 
-@pytest.mark.parametrize("complete", [(), ("--complete",)])
 @pytest.mark.parametrize("order", ["by time", "by sensor"])
 @pytest.mark.parametrize(("column", "first", "second"), [("who", "x", "y"), ("depth", "10", "20"), ("site", "x", "y")])
 def test_column_that_tells_conflicting_values_apart_is_named(
-    command: ImportCommand, column: str, first: str, second: str, order: str, complete: tuple[str, ...]
+    command: ImportCommand, column: str, first: str, second: str, order: str
 ) -> None:
     lines = [f"{at},{name},{value}\n" for name, value in ((first, 1), (second, 2)) for at in (T0, T1)]
     Path("f.csv").write_text(f"time,{column},t\n" + "".join(sorted(lines) if order == "by time" else lines))
-    error = command.error("f.csv", *ONE_SENSOR, *complete)
+    error = command.error("f.csv", *ONE_SENSOR)
     assert f"(1 and 2); the column {column} tells them apart ('{first}' and '{second}')" in error.message
     assert f"if they are different sensors: --map sensor_id={column}\n" in error.hint
 

@@ -1,40 +1,29 @@
-"""Imports of whole files with a fake publisher: counts, rejected lines, ticks, and the output of the command."""
+"""Imports of whole files with a fake publisher: counts, rejected lines, and the output of the command."""
 
 import io
 import json
-from collections.abc import Sequence
 from pathlib import Path
 
-import numpy as np
 import pytest
 from typer.testing import CliRunner
 
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import load_schema
-from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.columnar.records import Spans
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.cli import build_app
 from fluvial.errors import FluvialError
 from fluvial.operations.imports import importing
 from fluvial.operations.imports.importing import import_files, import_plan, rejected_path
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.declare.windows import Tumbling
-from fluvial.pipelines.shipped import DECLARATION
-from fluvial.producers.event_topics import completing_pipelines, event_topic
+from fluvial.producers.event_topics import event_topic
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.importing import FileProgress, FileSummary, Importer
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedFile
-from fluvial.producers.ticks import NO_TICK, CompletionTicks
 from fluvial.settings import Settings
-from fluvial.stream_apps.declare.declaration import Declaration
-from fluvial.stream_apps.declare.tables import Table
-from fluvial.stream_apps.plan.graph import Catalog
+from support.built_in_topics import built_in_catalog
 from support.importing import DATA, EDITS, MICROCLIMATE, POST, READING, open_source, plan
-
-CATALOG = Catalog([DECLARATION])
 
 
 class Publisher:
@@ -48,16 +37,13 @@ class Publisher:
         assert len(keys) == len(values)
         self.keys += [keys.bytes_at(i) for i in range(len(keys))]
 
-    async def publish_records(self, topic: str, records: Sequence[ProducerRecord]) -> None:
-        self.records += records
-
     async def flush(self) -> None:
         self.records.append("flush")
 
 
 def importer(publisher: Publisher, request: ImportRequest, path: Path, event: str = READING) -> Importer:
     preparation = EventEncoder(plan(request, event, [open_source(path)]), Encoder(load_schema(event), 1))
-    return Importer(publisher, "t", preparation, "event_time")  # type: ignore[arg-type]
+    return Importer(publisher, "t", preparation)  # type: ignore[arg-type]
 
 
 async def imported(
@@ -119,51 +105,26 @@ async def test_rejected_times_are_counted_together_and_kept_with_their_own_reaso
     assert "20240102 could be the date 2024-01-02" in reasons[1]
 
 
-async def test_partition_ticks_follow_acknowledged_keyed_ticks() -> None:
-    publisher = Publisher()
-    file_importer = importer(publisher, MICROCLIMATE, DATA / "microclimate.csv")
-    keys = spans_from_strings(["a", "b"])
-    ticks = await file_importer.complete(CompletionTicks(keys, np.array([10, 20]), np.array([20, NO_TICK, -5])))
-    assert ticks == 4
-    assert publisher.records == [
-        ProducerRecord(b"a", None, (("fluvial-tick", b"10"),)),
-        ProducerRecord(b"b", None, (("fluvial-tick", b"20"),)),
-        "flush",
-        ProducerRecord(None, None, (("fluvial-tick", b"20"),), 0),
-        ProducerRecord(None, None, (("fluvial-tick", b"-5"),), 2),
-        "flush",
-    ]
-
-
 def test_record_key_is_that_of_the_declared_topic() -> None:
-    assert event_topic(CATALOG, "iot.readings").key == "sensor_id"
-    assert event_topic(CATALOG, "iot.readings").not_empty == {"sensor_id", "metric"}
-    assert event_topic(CATALOG, "social.posts").key == "author_id"
-    assert event_topic(CATALOG, "mine", READING).key == "sensor_id"
-    assert event_topic(CATALOG, "mine", READING, "site").key == "site"
-    by_site = Pipeline("iot.readings", READING, ("site",), Tumbling(60_000), ("count",), Table("sites", ("site",)))
-    disagreeing = Catalog([DECLARATION, Declaration((by_site,))])
-    assert event_topic(disagreeing, "iot.readings").key == "sensor_id"
+    assert event_topic(built_in_catalog(), "iot.readings").key == "sensor_id"
+    assert event_topic(built_in_catalog(), "iot.readings").not_empty == {"sensor_id", "metric"}
+    assert event_topic(built_in_catalog(), "social.posts").key == "author_id"
+    assert event_topic(built_in_catalog(), "mine", READING).key == "sensor_id"
+    assert event_topic(built_in_catalog(), "mine", READING, "site").key == "site"
 
 
 @pytest.mark.parametrize(
     ("topic", "event", "message"),
     [
-        ("nope", None, "use one of iot.readings, social.posts"),
-        ("fluvial.sensor_minute", None, "is not a declared table"),
+        ("nope", None, "use one of .*iot.readings"),
+        ("fluvial.sensor_ids", None, "is not a declared table"),
         ("nope", "fluvial.Nope", "no Avro file for fluvial.Nope"),
         ("iot.readings", POST, "holds fluvial.iot.SensorReading"),
     ],
 )
 def test_unknown_topic_is_rejected(topic: str, event: str | None, message: str) -> None:
     with pytest.raises(FluvialError, match=message):
-        event_topic(CATALOG, topic, event)
-
-
-def test_only_a_topic_with_pipelines_can_be_completed() -> None:
-    assert completing_pipelines(CATALOG, event_topic(CATALOG, "iot.readings")) == CATALOG.engine.pipelines
-    with pytest.raises(FluvialError, match="no pipeline reads topic mine"):
-        completing_pipelines(CATALOG, event_topic(CATALOG, "mine", READING))
+        event_topic(built_in_catalog(), topic, event)
 
 
 def test_rejected_lines_are_written_next_to_the_file_or_to_the_given_directory(tmp_path: Path) -> None:
@@ -177,10 +138,10 @@ def test_rejected_lines_are_written_next_to_the_file_or_to_the_given_directory(t
 
 async def test_two_files_do_not_share_a_file_of_rejected_lines(tmp_path: Path) -> None:
     source = open_source(DATA / "microclimate.csv")
-    into = event_topic(CATALOG, "iot.readings")
+    into = event_topic(built_in_catalog(), "iot.readings")
     checked = import_plan(into, MICROCLIMATE, [source])
     with pytest.raises(FluvialError, match="two files would keep their rejected lines"):
-        await import_files(Settings(), CATALOG, into, checked, [source, source], rejected_directory=tmp_path)
+        await import_files(Settings(), built_in_catalog(), into, checked, [source, source], rejected_directory=tmp_path)
 
 
 OPTIONS = ["--map", "sensor_id=site", "--map", "event_time=date_time", "--melt", "ambient_temperature,wind_speed"]

@@ -9,6 +9,7 @@ from typing import Any
 import fastavro
 import pytest
 
+from fluvial import Declaration
 from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.transport.registry import Registry
 from fluvial.errors import SettingsError
@@ -16,8 +17,9 @@ from fluvial.producers.convert.privacy import PseudonymKey, check_private_fields
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.gateway.validation import ValidatedBatch, event_validators, frame_events
 from fluvial.services.feed import feed_validators
-from fluvial.settings import GatewaySettings, RegistrySettings, Settings, load_settings
-from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.settings import GatewaySettings, RegistrySettings, load_settings
+from fluvial.stream_apps.plan.graph import Catalog
+from support.built_in_topics import SQL, built_in_catalog
 from support.fake_registry import fake_registry
 from support.gateway_ingest import NOW_MS, POSTS, event_validator
 
@@ -120,7 +122,7 @@ def test_invalid_privacy_settings_are_rejected_at_startup(pseudonyms: str, dropp
 @pytest.mark.parametrize("slip", ["social.post:author_id", "social.posts :author_id"])
 @pytest.mark.parametrize("setting", ["pseudonyms", "dropped_fields"])
 def test_misspelt_topic_is_rejected(setting: str, slip: str) -> None:
-    catalog = load_catalog(Settings())
+    catalog = built_in_catalog()
     check_private_fields(GatewaySettings(dropped_fields="iot.readings:site, social.deletions:network"), catalog)
     with pytest.raises(SettingsError, match="no event topic"):
         check_private_fields(GatewaySettings(**{setting: f"iot.readings:unit, {slip}"}), catalog)
@@ -129,7 +131,7 @@ def test_misspelt_topic_is_rejected(setting: str, slip: str) -> None:
 def test_authors_are_hidden_in_topics_with_a_prefix(tmp_path: Path) -> None:
     flags = {"kafka.topic_prefix": "team-a.", "gateway.pseudonym_keys": str(tmp_path / "keys")}
     settings = load_settings(flags, environ={}, cluster_file=tmp_path / "none")
-    catalog = load_catalog(settings)
+    catalog = Catalog([Declaration.from_sql(SQL)], settings.kafka)
     with fake_registry() as server, Registry(RegistrySettings(url=server.url)) as registry:
         for topic in catalog.topics:
             if topic.role == "events":
@@ -137,9 +139,10 @@ def test_authors_are_hidden_in_topics_with_a_prefix(tmp_path: Path) -> None:
         validators = event_validators(settings, catalog, registry)
         posts, (deletions,) = feed_validators(settings, catalog, registry)
     assert {name: v.topic for name, v in validators.items()} == {
-        "iot.readings": "team-a.iot.readings", "social.posts": "team-a.social.posts",
+        "iot.readings": "team-a.iot.readings", "social.posts": "team-a.social.posts", "social.deletions": "team-a.social.deletions",
     }  # fmt: skip
     assert validators["social.posts"].has_private_fields
+    assert validators["social.deletions"].has_private_fields
     assert [(v.topic, v.has_private_fields) for v in (posts, deletions)] == [
         ("team-a.social.posts", True), ("team-a.social.deletions", True),
     ]  # fmt: skip

@@ -14,7 +14,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from fluvial.base.transport.bulk import BulkPublisher
 from fluvial.base.transport.deployment import DeploymentRecord
-from fluvial.producers.ticks import clock_from
+from fluvial.producers.kafka_clock import clock_from
 from fluvial.services import gateway as service
 from fluvial.settings import GatewaySettings, KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration
-from fluvial.cli.infer import declaration_text, sql_text
+from fluvial.cli.infer import sql_text
 from fluvial.producers.convert.times import TimeRules, parse_zone
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.testing import ExternalRecord, run
@@ -29,10 +29,8 @@ def read_columns(declaration: Declaration, events: dict[str, Any], *names: str) 
     return sorted((tuple(row[name] for name in names) for row in rows), key=str)
 
 
-def load_pipeline(records: list[Record]) -> Declaration:
-    module: dict[str, Any] = {}
-    exec(declaration_text(suggest_for_topic(records)), module)
-    return module["DECLARATION"]
+def infer_topic(records: list[Record]) -> Declaration:
+    return Declaration.from_sql(sql_text(suggest_for_topic(records)))
 
 
 def test_increase_of_a_meter_spans_buckets_gaps_and_a_reset() -> None:
@@ -40,30 +38,29 @@ def test_increase_of_a_meter_spans_buckets_gaps_and_a_reset() -> None:
     readings[30] = None
     records = [{"meter": "m", "time": time, "kwh": kwh} for time, kwh in zip(list_hours(48), readings, strict=True)]
     twice = {"events": [ExternalRecord(record) for record in 2 * records]}
-    view = Declaration.from_sql(sql_text(suggest_for_topic(records)))
+    view = infer_topic(records)
     assert read_columns(view, twice, "increase_kwh") == [(46,), (48,)]
-    assert read_columns(load_pipeline(records), twice, "increase") == [(46,), (48,)]
 
 
 def test_foreign_reading_of_a_meter_cancels_out() -> None:
     readings = [5_000 if hour == 10 else 1_000 + 2 * hour for hour in range(24)]
     records = [{"meter": "m", "time": time, "kwh": kwh} for time, kwh in zip(list_hours(24), readings, strict=True)]
-    view = Declaration.from_sql(sql_text(suggest_for_topic(records)))
+    view = infer_topic(records)
     assert read_columns(view, {"events": list(map(ExternalRecord, records))}, "increase_kwh") == [(46,)]
 
 
 @pytest.mark.parametrize("labels", [{}, {"sensor": "s"}])
-def test_pipeline_has_the_identity_and_the_mean(labels: Record) -> None:
+def test_view_of_a_topic_has_the_identity_and_the_mean(labels: Record) -> None:
     records = [labels | {"time": time, "temperature": n % 2 + 0.5} for n, time in enumerate(list_hours(24))]
     twice = {"events": [ExternalRecord(record) for record in 2 * records]}
-    assert read_columns(load_pipeline(records), twice, "count", "mean") == [(24, 1.0)]
+    assert read_columns(infer_topic(records), twice, "events", "avg_temperature") == [(24, 1.0)]
 
 
 def test_repeat_with_a_later_timestamp_counts_once() -> None:
     records = [{"event_id": f"e{n}", "amount": 1.5} for n in range(20)]
     start_ms = int(START.timestamp() * 1_000)
     twice = {"events": [ExternalRecord(record, None, start_ms + n) for n, record in enumerate(2 * records)]}
-    assert read_columns(load_pipeline(records), twice, "count", "total") == [(20, 30.0)]
+    assert read_columns(infer_topic(records), twice, "events", "total_amount") == [(20, 30.0)]
 
 
 @pytest.mark.parametrize(("zone", "hours_ahead"), [("Europe/Berlin", 1), ("+01:00", 1), ("-04:00", -4)])
