@@ -107,7 +107,7 @@ integration: $(VENV)/.wheel ## the part of `make test` that uses real servers
 soak: $(VENV)/.wheel ## random tests with new seeds: MINUTES=60; failures are stored and become part of `make test`
 	$(BIN)/python tests/soak.py $(if $(MINUTES),--minutes $(MINUTES))
 
-endurance: $(VENV)/.wheel ## three brokers and nodes under load, changes and faults: ONLY=application or pipelines, MINUTES=40 SEED=17
+endurance: $(VENV)/.wheel ## three brokers and nodes under load, changes and faults: ONLY=application or examples, MINUTES=40 SEED=17
 	MINUTES=$(MINUTES) SEED=$(SEED) $(BIN)/pytest -q -s tests/faults/endurance.py$(if $(ONLY),::test_$(ONLY))
 
 upgrade: $(VENV)/.wheel ## upgrade a running deployment of each release: FROM=revision or path

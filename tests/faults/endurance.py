@@ -18,15 +18,15 @@ from support.trials.report import RECORD, SEED
 from support.trials.year.trial import Year, YearTrial, generate_year
 
 APPLICATION_SECONDS = 60 * float(os.environ.get("MINUTES") or 40)
-PIPELINE_SECONDS = 60 * float(os.environ.get("MINUTES") or 120)
+EXAMPLES_SECONDS = 60 * float(os.environ.get("MINUTES") or 120)
 FLEET = int(os.environ.get("KEYS") or 50_000)
 
-pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.timeout(PIPELINE_SECONDS + 5400)]
+pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.timeout(EXAMPLES_SECONDS + 5400)]
 
 
 @pytest.fixture
 def replicated_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
-    assert PIPELINE_SECONDS >= 120, "the tables would have too few rows to compare; use MINUTES=2 or more"
+    assert EXAMPLES_SECONDS >= 120, "the tables would have too few rows to compare; use MINUTES=2 or more"
     monkeypatch.setenv(JAVA_OPTIONS, QUICK_START + OPTIMISING_COMPILER)
     spec = ClusterSpec(brokers=3, nodes=3, broker_heap_mb=512, node_heap_mb=768, ports="any")
     with own_cluster(tmp_path, spec) as cluster:
@@ -58,7 +58,7 @@ def test_application(request: pytest.FixtureRequest) -> None:
     assert not violations, "\n".join(violations)
 
 
-def test_pipelines(replicated_cluster: LocalCluster) -> None:
-    trial = EnduranceTrial(PIPELINE_SECONDS, SEED, replicated_cluster, RECORD.parent / "faults")
+def test_examples(replicated_cluster: LocalCluster) -> None:
+    trial = EnduranceTrial(EXAMPLES_SECONDS, SEED, replicated_cluster, RECORD.parent / "faults")
     violations = run_and_report(trial, ("MINUTES",))
     assert not violations, "\n".join(violations)

@@ -25,7 +25,7 @@ from support.soak_failures import keep
 from support.trials import devices, report
 from support.trials.devices import DeviceTrial
 from support.trials.scenarios import ROWS
-from support.trials.trial import PipelineTrial, Trial
+from support.trials.trial import Trial, ViewTrial
 
 FOLDER = report.RECORD.parent / "faults"
 
@@ -59,7 +59,7 @@ def main() -> int:
 
 def _trial(row: str, seed: int, events: int, cluster: LocalCluster) -> Trial:
     if row in ROWS:
-        return PipelineTrial(ROWS[row], seed, cluster.settings, FOLDER, cluster)
+        return ViewTrial(ROWS[row], seed, cluster.settings, FOLDER, cluster)
     share = events / 1_000_000
     return DeviceTrial(
         seed, cluster.settings, FOLDER, cluster, events=events, devices=4, kills=max(2, round(20 * share)),

@@ -1,4 +1,4 @@
-"""After history in random order and kills, all shipped and example tables equal SQL, without a replay."""
+"""After history in random order and kills, all shipped and example tables equal SQL."""
 
 from pathlib import Path
 

@@ -7,21 +7,21 @@ import pytest
 from fluvial.settings import Settings
 from support.trials.load import Shape
 from support.trials.report import SEED
-from support.trials.trial import PipelineTrial, Scenario
+from support.trials.trial import Scenario, ViewTrial
 
 pytestmark = [pytest.mark.extended, pytest.mark.faults, pytest.mark.integration]
 
 
-def wait_for_kills(t: PipelineTrial) -> None:
+def wait_for_kills(t: ViewTrial) -> None:
     """Wait until failpoints have killed both workers and the sink."""
     for name in SHORT.failpoints:
         t.wait_for_exit(name, 120.0)
 
 
-# One trial covers three rows, because starting the processes and running the oracle takes most of the time.
+# One trial covers three rows, because starting the processes takes most of the time.
 SHORT = Scenario(
     1,
-    "SIGKILL a worker in the middle of a repair, another in the middle of a checkpoint, and the sink before it commits",
+    "SIGKILL a worker before it acknowledges a batch, another in the middle of a checkpoint, and the sink before it commits",
     wait_for_kills,
     Shape(events=2_000, seconds=4.0, late=0.1),
     partitions=2,
@@ -30,7 +30,7 @@ SHORT = Scenario(
     recovery_seconds=120.0,
     failpoints={
         "worker-1": "checkpoint.between-chunks-and-manifest=kill",
-        "worker-2": "worker.between-repair-and-settle=kill@2",
+        "worker-2": "worker.between-publish-and-ack=kill@2",
         "sink-1": "sink.between-write-and-commit=kill",
     },
 )
@@ -38,7 +38,7 @@ SHORT = Scenario(
 
 @pytest.mark.trial
 def test_invariants_hold_after_kills(cluster_settings: Settings, tmp_path: Path) -> None:
-    outcome = PipelineTrial(SHORT, SEED, cluster_settings, tmp_path).run()
+    outcome = ViewTrial(SHORT, SEED, cluster_settings, tmp_path).run()
     assert outcome.events > 1_000
     assert len(outcome.recoveries) == 3, outcome.faults
     assert outcome.violations == [], f"seed {SEED}"

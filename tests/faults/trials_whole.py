@@ -1,4 +1,4 @@
-"""Fault trials of the whole pipeline while some of three brokers and three Cassandra nodes fail."""
+"""Fault trials of a whole deployment while some of three brokers and three Cassandra nodes fail."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -9,11 +9,11 @@ from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from support.servers import own_cluster
 from support.trials.report import SEED
 from support.trials.servers import Quorum
-from support.trials.trial import PipelineTrial, Scenario
+from support.trials.trial import Scenario, ViewTrial
 
 pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.timeout(900)]
 
-Faults = Callable[[PipelineTrial], None]
+Faults = Callable[[ViewTrial], None]
 
 
 @pytest.fixture(scope="module")
@@ -27,21 +27,21 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 def kill(kind: str, count: int, least: float, most: float) -> Faults:
     """Kill some of three servers, and restart them after ``least`` to ``most`` seconds."""
 
-    def faults(t: PipelineTrial) -> None:
+    def faults(t: ViewTrial) -> None:
         t.wait(0.5, 3.0)
         t.kill_servers(t.rng.sample([f"{kind}-{i}" for i in (1, 2, 3)], count), least, most)
 
     return faults
 
 
-def kill_the_controller(t: PipelineTrial) -> None:
+def kill_the_controller(t: ViewTrial) -> None:
     """Kill and restart the broker with the active controller."""
     assert t.cluster is not None
     t.wait(0.5, 3.0)
     t.kill_servers([f"kafka-{Quorum(t.cluster).wait().node}"], 5.0, 15.0)
 
 
-def pause_a_node(t: PipelineTrial) -> None:
+def pause_a_node(t: ViewTrial) -> None:
     """Pause a node for 20 s."""
     t.wait(0.5, 3.0)
     t.pause_server(f"cassandra-{t.rng.randint(1, 3)}", 20.0)
@@ -61,4 +61,4 @@ SCENARIOS: dict[int, tuple[str, Faults]] = {
 def test_invariants_hold_after_server_faults(cluster: LocalCluster, row: int, tmp_path: Path) -> None:
     title, faults = SCENARIOS[row]
     scenario = Scenario(row, title, faults, posts=0.0)
-    PipelineTrial(scenario, SEED, cluster.settings, tmp_path, cluster).run().require_invariants()
+    ViewTrial(scenario, SEED, cluster.settings, tmp_path, cluster).run().require_invariants()

@@ -1,52 +1,28 @@
-"""`fluvial apply`, `replay` and `erase` on simulated servers, with faults and late events: the tables must equal SQL."""
-
-import asyncio
+"""`fluvial apply` and `erase` on simulated servers with faults: the views must equal SQL."""
 
 import pytest
 
 from fluvial.base.transport.gaps import GapPolicy
+from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.stream_apps.worker import stage_state
 from support.seeds import mark_as_trials, split_seeds
 from support.simulated import blocking
-from support.simulated.operations import OperatedDeployment
 from support.simulated.view_operations import STEPS, OperatedViews, UpgradedViews, draw_steps
 
-SCENARIOS = (
-    ("apply", "replay", "erase"),
-    ("replay", "apply"),
-    ("apply", "erase"),
-    ("replay", "erase"),
-    ("apply", "apply", "replay"),
-)
-FIXED_SEEDS = split_seeds(range(40), default=1, ci=2)
 VIEW_SEEDS = (3, 0, 2, 9, 16, 22)
 FIXED_VIEW_SEEDS = split_seeds(VIEW_SEEDS, default=1, unit=0, ci=1)
 # A run takes about as long as so many without commands. `--seeds` is divided by it.
 SEED_COST = 10
 
 
-def test_tables_equal_sql_after_commands(seed: int) -> None:
-    commands = SCENARIOS[seed % len(SCENARIOS)]
-    deployment = OperatedDeployment(seed, commands)
-
-    deployment.run()
-
-    print(commands, deployment.plan, *deployment.trace.lines, sep="\n")
-    assert deployment.find_violations() == []
-
-
-class RebuildBeforeConfirmation(OperatedDeployment):
-    async def operate(self) -> None:
-        await asyncio.sleep(self.plan.duration + 30)
-        await self._erase()
-
-    def wait_for_confirmation(self) -> None:
-        blocking.wait_for(self._apply_and_replay())
+class RebuildBeforeConfirmation(OperatedViews):
+    def _wait_for_confirmation(self) -> None:
+        blocking.wait_for(self._run_apply(PlanOptions(rebuild=("spent",))))
 
 
 @pytest.mark.extended
 def test_erasure_covers_a_rebuild_between_its_search_and_its_confirmation() -> None:
-    deployment = RebuildBeforeConfirmation(1, ["apply"])
+    deployment = RebuildBeforeConfirmation(1, ["erase"])
 
     deployment.run()
 

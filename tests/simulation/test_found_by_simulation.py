@@ -18,7 +18,6 @@ def plan_with_faults(seed: int, *faults: Fault) -> Plan:
         failpoint_probability=0.0,
         network_conditions=NetworkConditions(),
         replica_conditions=ReplicaConditions(),
-        corrected_at=None,
         static_members=False,
     )
 

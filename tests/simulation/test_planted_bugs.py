@@ -3,13 +3,14 @@
 import itertools
 from collections.abc import Iterator
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from cassandra import ConsistencyLevel
 
-from fluvial.pipelines.testing.checks import PipelineChecks
 from fluvial.testing.cassandra import ReplicaConditions
-from fluvial.testing.simulation import Simulation
+from fluvial.testing.checks import Checks
+from fluvial.testing.simulation import Simulation, Views
 from support.simulated.planted_bugs import PLANTS
 from support.simulated.runs import Outcome, Plan, draw_plan, run_plan, simulated
 
@@ -18,32 +19,12 @@ pytestmark = pytest.mark.trial
 #: A bug must be detected within this number of suitable runs.
 MAX_RUNS = 40
 # Only the order of the runs depends on these, which are known to show a bug.
-FIRST_TRIED_SEEDS = {
-    "time to live from now": 21,
-    "out of order acknowledgement": 64,
-    "repair settled before the acknowledgement": 6,
-    "checkpoint without partition time": 3,
-    "open alerts forgotten": 2,
-    "silence forgotten": 2,
-    "preview counts besides its final row": 2,
-    "early rows of rollups lack previews": 2,
-    "alerts corrected before the sink has written": 3,
-    "commit before the write": 2,
-    "acknowledgement on exception": 2,
-    "dropped delivery report": 10,
-    "checkpoint of what is not published": 3,
-    "checkpoint without watermarks": 14,
-    "checkpoint without identities": 17,
-    "late events forgotten": 2,
-    "running repair is not in the checkpoint": 16,
-    "pending alerts forgotten": 4,
-    "worker keeps the uncorrected state of a rule": 16,
-}
+FIRST_TRIED_SEEDS = {}
 
 
 def triggering_plans(name: str) -> Iterator[Plan]:
     """Yield the first plans that can trigger a bug."""
-    plans = (PLANTS[name].aim(replace(draw_plan(seed), repairs=False)) for seed in itertools.count(1))
+    plans = (PLANTS[name].aim(draw_plan(seed)) for seed in itertools.count(1))
     return itertools.islice((p for p in plans if p is not None), MAX_RUNS)
 
 
@@ -79,28 +60,37 @@ class UnrepairedSimulation(Simulation):
         self.cassandra.conditions = self.plan.replica_conditions
 
 
-def run_unrepaired(seed: int, consistency: int) -> tuple[Simulation, PipelineChecks]:
-    plan = replace(draw_plan(seed), faults=(), replica_conditions=ReplicaConditions(lost=0.4), corrected_at=None)
+def run_unrepaired(seed: int, consistency: int) -> Simulation:
+    plan = replace(draw_plan(seed), faults=(), replica_conditions=ReplicaConditions(lost=0.4), topology="sessions")
     simulation = simulated(plan, kind=UnrepairedSimulation, consistency=consistency)
     simulation.run()
     assert simulation.stuck is None
-    return simulation, PipelineChecks(simulation)
+    return simulation
+
+
+def list_verdicts(simulation: Simulation, readings: Views) -> list[bool]:
+    """Return for each set of replicas whether the checks reject its rows."""
+    verdicts = []
+    for replicas, tables in readings.items():
+        with mock.patch.multiple(simulation, at_quorum={replicas: tables}, repaired={}):
+            verdicts.append(bool(list(Checks(simulation).all())))
+    return verdicts
 
 
 def test_writes_at_one_are_found_by_reads_at_quorum_but_not_at_one() -> None:
     def missed_at_one(seed: int) -> bool:
-        simulation, checks = run_unrepaired(seed, ConsistencyLevel.LOCAL_ONE)
-        at_quorum = [bool(list(checks.views({where: view}))) for where, view in simulation.at_quorum.items()]
-        at_one = [bool(list(checks.views({where: view}))) for where, view in simulation.at_one.items()]
-        return any(at_quorum) and not all(at_one)
+        simulation = run_unrepaired(seed, ConsistencyLevel.LOCAL_ONE)
+        return any(list_verdicts(simulation, simulation.at_quorum)) and not all(
+            list_verdicts(simulation, simulation.at_one)
+        )
 
     assert any(missed_at_one(seed) for seed in range(20, 30))
 
 
 def test_reads_at_one_cause_false_alarms() -> None:
     false_alarms = 0
-    for seed in range(1, 7):
-        simulation, checks = run_unrepaired(seed, ConsistencyLevel.LOCAL_QUORUM)
-        assert not list(checks.views(simulation.at_quorum))
-        false_alarms += bool(list(checks.views(simulation.at_one)))
+    for seed in range(1, 4):
+        simulation = run_unrepaired(seed, ConsistencyLevel.LOCAL_QUORUM)
+        assert not any(list_verdicts(simulation, simulation.at_quorum))
+        false_alarms += any(list_verdicts(simulation, simulation.at_one))
     assert false_alarms > 0

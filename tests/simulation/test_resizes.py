@@ -43,7 +43,7 @@ class CalmResizes(Resizes):
         self.kafka.topics["orders"] += [PartitionLog(), PartitionLog()]
         group = self.group(WORKERS_GROUP)
         group.partitions["orders"] = 0
-        for process, _, _ in self._workers:
+        for process, _ in self._workers:
             process.kill()
             group.leave(process.name)
         self._shop.partition_counts.append(4)

@@ -3,6 +3,7 @@
 import random
 from datetime import timedelta
 
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages import expiry_marks as marks
 from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing
 from fluvial.testing.checks import Checks, new_simulation
@@ -30,7 +31,7 @@ def test_random_view_survives_faults_while_events_expire(seed, monkeypatch):
         for number, reading in enumerate(records["readings"])
     ]
     declaration = draw_accepted_view(seed, 2 if seed % 3 == 0 else 1, ExpiryGrammar, RETENTION_MS)
-    simulation = new_simulation(declaration, records, seed, None)
+    simulation = new_simulation(Catalog([declaration]), records, seed, None)
     simulation.kafka.start_ms = START_MS
     simulation.run()
     assert list(Checks(simulation).all()) == []

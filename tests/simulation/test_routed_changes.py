@@ -98,7 +98,7 @@ class RoutedChanges(OperatedViews):
 
     def _lose(self, *topics: str) -> None:
         self._has_lost_topic = True
-        for process, _, _ in self._workers:
+        for process, _ in self._workers:
             process.kill()
         for topic in topics:
             self.brokers.delete(topic)

@@ -43,7 +43,7 @@ class RoutedViews(OperatedViews):
         return by_mark
 
     async def _lose_positions(self) -> None:
-        for process, _, _ in self._workers:
+        for process, _ in self._workers:
             process.kill()
         for table in self.deployment.catalog.tables.values():
             self.group(router_group(self.settings, table)).committed.clear()
@@ -77,7 +77,7 @@ class OvertakenRouter(RoutedViews):
         return isinstance(error, MissingOffsetsError)
 
     def count_missing(self) -> int:
-        stages = {tp: stage for process, _, one in self._workers if process.alive for tp, stage in one.stages.items()}
+        stages = {tp: stage for process, one in self._workers if process.alive for tp, stage in one.stages.items()}
         tables = [operator.table for stage in stages.values() for operator in stage.operators_of(TableOperator)]
         return sum(table.history.missing_records for table in tables)
 
@@ -89,7 +89,7 @@ class OvertakenRouter(RoutedViews):
         await self._wait_until_none(lambda: [] if self.errors else ["no worker has noticed the gap"])
         gaps = AcceptedGaps(["orders:1"])
         self._monkeypatch.setattr(deployments, "build_worker", partial(build_worker, from_available=gaps))
-        for process, _, _ in self._workers:
+        for process, _ in self._workers:
             process.kill()
         await self._wait_until_none(lambda: [] if self.count_missing() == 30 else ["the gap is not counted"])
 

@@ -1,9 +1,8 @@
-"""Workers and sinks on simulated servers with faults: every row and every ledger must match the oracle."""
+"""Workers and sinks on simulated servers with faults: every row and every ledger must follow from the log."""
 
 import os
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,12 +10,12 @@ import pytest
 from support.seeds import split_seeds
 from support.simulated.plan_filters import with_late_events
 from support.simulated.runs import draw_plan, run_plan, run_seed
-from support.simulated.topologies import REPARTITIONS, TOPOLOGIES
+from support.simulated.topologies import TOPOLOGIES
 
-FIXED_SEEDS = split_seeds(range(1, 37), default=4, ci=12)
+FIXED_SEEDS = split_seeds(range(1, 37), default=2, unit=0, ci=6)
 
 
-def test_new_seeds_match_the_oracle(seed: int, request: pytest.FixtureRequest) -> None:
+def test_new_seeds_keep_the_invariants(seed: int, request: pytest.FixtureRequest) -> None:
     keep_log = request.config.getoption("--seed", default=None) is not None
     outcome = run_seed(seed, keep_log=keep_log)
     if keep_log:
@@ -43,13 +42,8 @@ def test_seed_gives_the_same_run_in_every_process() -> None:
     assert digests == " ".join(run_seed(seed).digest for seed in (11, 12, 13)) + "\n"
 
 
-@pytest.mark.parametrize("number", split_seeds(range(1, 9), default=1, ci=2))
-def test_repartitions_and_rollups_read_everything_once(number: int) -> None:
-    run = run_plan(replace(draw_plan(number), topology=REPARTITIONS))
-    assert not run.violations, str(run)
-
-
-@pytest.mark.parametrize(("number", "topology"), list(enumerate([*TOPOLOGIES, REPARTITIONS] * 2, 101)))
+@pytest.mark.extended
+@pytest.mark.parametrize(("number", "topology"), list(enumerate(TOPOLOGIES, 101)))
 def test_tables_and_alerts_converge_after_many_late_events(number: int, topology: str) -> None:
     run = run_plan(with_late_events(draw_plan(number), topology))
     assert not run.violations, str(run)

@@ -1,4 +1,4 @@
-"""The life of an application that has only SQL. `test_without_pipelines.py` repeats these tests without that engine."""
+"""The life of an application that has only SQL."""
 
 from pathlib import Path
 

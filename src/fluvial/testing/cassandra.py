@@ -20,7 +20,6 @@ from uuid import UUID
 from cassandra import ConsistencyLevel, OperationTimedOut, Unavailable, WriteTimeout, WriteType
 from cassandra.policies import HostDistance
 
-from fluvial.base.query.plan import NoAnswerError
 from fluvial.stream_apps.plan.results import TableSpec
 from fluvial.testing.loop import NO_PROCESS, Process, VirtualLoop
 
@@ -247,17 +246,6 @@ class SimulatedCassandra:
         """Read a table from two available replicas. Return None if fewer are up."""
         up = [r for r in self.replicas if r.up]
         return self.read(table, self.rng.sample(up, 2)) if len(up) >= 2 else None
-
-    def read_rows(self, table: str) -> list[dict[str, Any]]:
-        """Return the rows of a table at QUORUM, with times in epoch ms.
-
-        Raises:
-            NoAnswerError: too few replicas are up.
-        """
-        rows, types = self.read_quorum(table), self.tables[table].columns
-        if rows is None:
-            raise NoAnswerError(f"Cassandra does not answer a query of {table}", hint="this is a simulated fault")
-        return [{name: python_value(c.value, types[name]) for name, c in cells.items()} for cells in rows.values()]
 
     def repair(self) -> None:
         """Synchronize all replicas."""

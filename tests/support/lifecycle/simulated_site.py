@@ -327,7 +327,7 @@ class SimulatedSite(CommandLineDeployment):
                 for place, end in self._list_ends().items():
                     self.brokers.expire(*place, end, self._list_topics_of_events())
 
-    def _tick(self, event_ms: int) -> None:
+    def _append_ticks(self) -> None:
         """Do nothing: there is traffic."""
 
     # --- services and servers

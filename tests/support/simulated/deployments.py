@@ -233,7 +233,7 @@ class SimulatedDeployment(Simulation):
     async def _worker(self, service: Service, process: Process) -> None:
         def build_apps(settings: Settings, catalog: Catalog) -> Built:
             worker = build_worker(settings, catalog, self.registry)
-            self._workers.append((process, service.generation, worker))
+            self._workers.append((process, worker))
             return [worker.app], partial(reload_worker, worker, self.registry)
 
         await self._serve(service, build_apps)
@@ -241,7 +241,7 @@ class SimulatedDeployment(Simulation):
     async def _sink(self, service: Service, process: Process) -> None:
         def build_apps(settings: Settings, catalog: Catalog) -> Built:
             sink = build_sink(settings, catalog, self.registry)
-            return sink.apps, partial(sink.follow, self.registry)
+            return [sink.app], partial(sink.follow, self.registry)
 
         await self._serve(service, build_apps)
 

@@ -17,6 +17,4 @@ def draw_long_plan(seed: int) -> Plan:
         duration=STRETCH * plan.duration,
         faults=faults,
         failpoint_probability=plan.failpoint_probability / STRETCH,
-        corrected_at=None,
-        repairs=True,
     )

@@ -4,11 +4,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fluvial.base.formats.durations import DAY_MS
-from fluvial.testing.kafka import NetworkConditions
 from fluvial.testing.simulation import Fault, FaultKind
 from support.simulated.long_plans import START_MS
 from support.simulated.runs import Plan
-from support.simulated.topologies import REPARTITIONS
 
 
 def always(plan: Plan) -> bool:
@@ -16,29 +14,9 @@ def always(plan: Plan) -> bool:
     return True
 
 
-def sums(plan: Plan) -> bool:
-    """Accept plans that sum doubles by device."""
-    return plan.topology != "items"
-
-
-def old_rows(plan: Plan) -> bool:
-    """Accept plans with rows that reach the end of their retention."""
-    return sums(plan) and any(m.event["event_time"] < START_MS - DAY_MS // 2 for m in plan.messages)
-
-
-def corrected(plan: Plan) -> bool:
-    """Accept plans in which a higher generation takes over."""
-    return plan.corrected_at is not None
-
-
 def restarts(plan: Plan) -> bool:
     """Accept plans that kill a worker after it has written checkpoints."""
     return any(f.kind == "kill" and f.target.startswith("worker") and f.at > 12 for f in plan.faults)
-
-
-def rekeying_restarts(plan: Plan) -> bool:
-    """Accept plans that kill a rekeying worker after it has written checkpoints."""
-    return restarts(plan) and plan.topology == "items"
 
 
 def many_restarts(plan: Plan) -> Plan:
@@ -47,12 +25,7 @@ def many_restarts(plan: Plan) -> Plan:
         Fault(at * plan.duration, "kill", f"worker{i % 2}", 0.5)
         for i, at in enumerate((0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9))
     ]
-    return replace(plan, faults=tuple(kills), checkpoint_seconds=3.0, corrected_at=None, static_members=True)
-
-
-def many_restarts_and_repeats(plan: Plan) -> Plan | bool:
-    """Kill workers repeatedly if the plan has enough duplicate events."""
-    return many_restarts(plan) if sums(plan) and sum(m.copies > 1 for m in plan.messages) > 2 else False
+    return replace(plan, faults=tuple(kills), checkpoint_seconds=3.0, static_members=True)
 
 
 def lost_deliveries(plan: Plan) -> bool:
@@ -69,7 +42,6 @@ def deliveries_lost_between_checkpoints(plan: Plan) -> Plan:
         network_conditions=conditions,
         checkpoint_seconds=3.0,
         failpoint_probability=0.0,
-        corrected_at=None,
     )
 
 
@@ -113,41 +85,28 @@ def garbage(plan: Plan) -> bool:
     return any(m.garbage for m in plan.messages)
 
 
-def with_late_events(plan: Plan, topology: str = "devices and sessions") -> Plan:
-    """Let every third event arrive long after its time, and be repaired."""
+def old_rows(plan: Plan) -> bool:
+    """Accept plans with rows that are past their retention."""
+    is_old = any(m.event["event_time"] < START_MS - 3 * DAY_MS // 2 for m in plan.messages)
+    return is_old and plan.topology in ("devices", "rollup")
+
+
+def many_restarts_and_repeats(plan: Plan) -> Plan | bool:
+    """Kill workers repeatedly if the plan has enough duplicate events."""
+    return many_restarts(plan) if sum(m.copies > 1 for m in plan.messages) > 2 else False
+
+
+def many_restarts_with_alerts(plan: Plan) -> Plan:
+    """Kill workers repeatedly while alerts are active."""
+    return many_restarts(replace(plan, topology="devices"))
+
+
+def with_late_events(plan: Plan, topology: str = "sessions") -> Plan:
+    """Let every third event arrive long after its time."""
     messages = tuple(
         replace(m, event=m.event | {"event_time": m.event["event_time"] - 12_000 - 1_700 * (i % 20)})
         if i % 3 == 0
         else m
         for i, m in enumerate(plan.messages)
     )
-    return replace(plan, messages=messages, topology=topology, repairs=True, corrected_at=None)
-
-
-def late_events_of_rollups(plan: Plan) -> Plan:
-    """Let late events change rows that another pipeline reads."""
-    return with_late_events(plan, REPARTITIONS)
-
-
-def restarts_amid_repairs(plan: Plan) -> Plan:
-    """Kill workers repeatedly while repairs are slow, so that checkpoints have unfinished ones."""
-    conditions = replace(plan.network_conditions, latency=(0.05, 1.5))
-    return replace(many_restarts(with_late_events(plan)), network_conditions=conditions)
-
-
-def restarts_while_alerts_wait(plan: Plan) -> Plan:
-    """Kill both workers at the end of an outage of Cassandra, during which no alerts can be corrected."""
-    outage = Fault(2.0, "node down", "node1 node2", plan.duration)
-    kills = (Fault(plan.duration - 0.5, "kill", f"worker{i}", 0.5) for i in range(2))
-    return replace(with_late_events(plan), faults=(outage, *kills), checkpoint_seconds=3.0)
-
-
-def rows_after_corrections(plan: Plan) -> Plan | bool:
-    """Let alerts be corrected so quickly that their keys get further rows."""
-    quick = replace(plan, faults=(), fetch_wait=(0.2, 0.6), network_conditions=NetworkConditions())
-    return with_late_events(quick, "devices") if len(plan.messages) >= 45 else False
-
-
-def corrections_lost(plan: Plan) -> Plan:
-    """Let the deliveries of corrections fail so late that checkpoints are written before the error is reported."""
-    return deliveries_lost_between_checkpoints(with_late_events(plan))
+    return replace(plan, messages=messages, topology=topology)

@@ -292,14 +292,14 @@ class Resizes(SqlDeployment):
             self.kafka.append(table, self._shop.choose_partition(message.key, len(self.kafka.topics[table])), [record])
             self._shop.note_arrival(table, fields, self.kafka.now_ms)
 
-    def _tick(self, event_ms: int) -> None:
+    def _append_ticks(self) -> None:
         """Do nothing: there is traffic."""
 
     async def read_tables(self) -> None:
         """Do nothing: all versions are checked in the end."""
 
     def _has_expired_events(self) -> bool:
-        stages = [stage for _, _, worker in self._workers for stage in worker.stages.values()]
+        stages = [stage for _, worker in self._workers for stage in worker.stages.values()]
         tables = [operator.table for stage in stages for operator in stage.operators_of(TableOperator)]
         return any(table.history.horizon_ms > START_MS - FIRST_AGE_MS for table in tables)
 

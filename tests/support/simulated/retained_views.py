@@ -165,7 +165,7 @@ class RetainedViews(CommandLineDeployment):
         return super()._list_origins_of_events() | {"readings"}
 
     def _find_waiting_horizons(self) -> Iterator[str]:
-        stages = [stage for process, _, worker in self._workers if process.alive for stage in worker.stages.values()]
+        stages = [stage for process, worker in self._workers if process.alive for stage in worker.stages.values()]
         horizons = defaultdict(list)
         for stage in stages:
             for operator in stage.operators_of(TableOperator):

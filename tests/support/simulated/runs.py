@@ -11,14 +11,15 @@ from cassandra import ConsistencyLevel
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.testing import simulation
 from fluvial.testing.loop import Trace
-from fluvial.testing.simulation import FAR_MS, Message, Simulation
+from fluvial.testing.simulation import Message, Simulation
 from support.simulated.checks import AllChecks
 from support.simulated.long_plans import START_MS
 from support.simulated.topologies import SOURCE, TOPOLOGIES, deployment
 
-CORRECTION_MS = 8_000
 MAX_SHOWN = 8
-VALUES = (0.1, 0.2, 0.3, 1e16, -1e16, 1.0, 3.0, -0.0, 1e-9)
+VALUES = (0.1, 0.2, 0.3, 1.0, 3.0, -0.0, 1e-9, None)
+# A clock that is so far ahead makes an event a dead letter, however long it takes to send it.
+FAST_CLOCK_MS = 3_600_000
 BugPatch = Callable[[], AbstractContextManager[object]]
 
 
@@ -31,14 +32,18 @@ class DeviceMessage:
     copies: int = 1
     garbage: bytes | None = None
 
+    @property
+    def is_bad(self) -> bool:
+        """Whether workers must reject it."""
+        return self.garbage is not None or self.event["event_time"] > START_MS + FAST_CLOCK_MS // 2
+
 
 @dataclass(frozen=True, slots=True)
 class Plan(simulation.Plan):
-    """The plan of a run with its messages and ticks."""
+    """The plan of a run with its messages."""
 
     topology: str
     messages: tuple[DeviceMessage, ...]
-    ticks: tuple[float, ...]
 
     def __str__(self) -> str:
         return f"{self.topology}, {len(self.messages)} messages in {simulation.Plan.__str__(self)}"
@@ -51,13 +56,14 @@ def draw_plan(seed: int) -> Plan:
         **{f.name: getattr(base, f.name) for f in fields(base)},
         topology=rng.choice(list(TOPOLOGIES)),
         messages=tuple(_messages(rng, base.duration)),
-        ticks=tuple(x + rng.uniform(-0.5, 0.5) for x in range(3, int(base.duration), rng.choice([3, 6]))),
     )
 
 
 def _messages(rng: random.Random, duration: float) -> list[DeviceMessage]:
     devices = [f"d{i}" for i in range(rng.choice([1, 3, 6, 10]))]
-    age_ms = {d: rng.choice([0, 0, 0, DAY_MS - 20_000 if i else 0]) for i, d in enumerate(devices)}
+    age_ms = {
+        d: rng.choice([0, 0, 0, rng.choice([DAY_MS - 20_000, 2 * DAY_MS]) if i else 0]) for i, d in enumerate(devices)
+    }
     sequence = dict.fromkeys(devices, 0)
     messages = []
     for at in sorted(rng.uniform(0, duration) for _ in range(rng.choice([15, 30, 45, 80]))):
@@ -65,15 +71,14 @@ def _messages(rng: random.Random, duration: float) -> list[DeviceMessage]:
         sequence[device] += 1
         event = {
             "device": device,
-            "channel": "x",
             "event_time": START_MS + int(at * 1000) - age_ms[device],
-            "value": float("nan") if 0.02 < anomaly < 0.03 else rng.choice(VALUES),
-            "sequence": sequence[device] if rng.random() < 0.9 else None,
+            "value": rng.choice(VALUES),
+            "sequence": sequence[device],
             "items": [rng.choice("abc") for _ in range(rng.randint(0, 3))],
         }
         event["event_time"] -= rng.randint(0, rng.choice([0, 0, 500, 3_000, 9_000, 25_000]))
         if anomaly < 0.02:
-            event["event_time"] += 400_000  # the device's clock is fast
+            event["event_time"] += FAST_CLOCK_MS
         garbage = b"\0\0\0\0\1\x02" if 0.03 < anomaly < 0.05 else None
         messages.append(DeviceMessage(at, event, 2 if 0.05 < anomaly < 0.15 else 1, garbage))
     return messages
@@ -94,9 +99,6 @@ def simulated(
         SOURCE,
         [Message(m.at, m.event["device"].encode(), m.garbage or write(m.event), m.copies) for m in plan.messages],
         start_ms=START_MS,
-        corrected=deployment(plan.topology, CORRECTION_MS),
-        ticks=plan.ticks,
-        close_ms=START_MS + FAR_MS,
         trace=trace,
         consistency=consistency,
     )
@@ -134,4 +136,5 @@ def run_plan(plan: Plan, *, keep_log: bool = False, bug: BugPatch = nullcontext)
     with bug():
         simulation.run()
     digest = trace.digest
-    return Outcome(plan, list(AllChecks(simulation).all()), digest, trace.lines)
+    bad_values = {sent.value for sent, drawn in zip(simulation.messages, plan.messages, strict=True) if drawn.is_bad}
+    return Outcome(plan, list(AllChecks(simulation, bad_values).all()), digest, trace.lines)

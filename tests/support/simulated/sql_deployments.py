@@ -12,6 +12,7 @@ from unittest import mock
 
 from faust.types import TP
 
+from fluvial.base.formats.record_batches import TICK_HEADER
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
@@ -147,7 +148,7 @@ class SqlDeployment(SimulatedDeployment):
 
     def _find_unread(self, ends: dict[TP, int]) -> Iterator[str]:
         """The newest checkpoint may be that of a zombie, which the partition's owner has not reached."""
-        for process, _, worker in self._workers:
+        for process, worker in self._workers:
             for tp, stage in worker.stages.items() if process.alive and worker.app.failure is None else ():
                 if stage.live_offset < ends.get(tp, 0):
                     yield f"{process.name} has not read {tp.topic}[{tp.partition}]"
@@ -161,12 +162,18 @@ class SqlDeployment(SimulatedDeployment):
 
     async def _wait_for_checkpoints(self, absent_views: Collection[str]) -> dict[TP, int]:
         """Return the present end offsets of all topics, once the checkpoints of the other views cover them."""
-        self._tick(self.kafka.now_ms)  # so that no older checkpoint does
+        self._append_ticks()  # so that no older checkpoint does
         ends = self._list_ends()
         await self._wait_until_none(partial(self.list_unrouted, ends))
         ends |= {tp: end for tp, end in self._list_ends().items() if tp.topic in self.deployment.catalog.routed_tables}
         await self._wait_until_none(lambda: self._find_unprocessed(ends, absent_views))
         return ends
+
+    def _append_ticks(self) -> None:
+        """Give each partition a record that changes no row: a tick, as earlier releases have written them."""
+        headers = ((TICK_HEADER, b"%d" % self.kafka.now_ms),)
+        for partition in range(PARTITIONS):
+            self.kafka.append(self.topic, partition, [PlainRecord(-1, 0, None, None, headers)])
 
     def _list_ends(self) -> dict[TP, int]:
         return {

@@ -72,8 +72,6 @@ def _draw_plan(seed: int, duration: float) -> Plan:
         max_fetch_records=max(plan.max_fetch_records, 15),
         checkpoint_seconds=max(plan.checkpoint_seconds, 7.0),
         failpoint_probability=plan.failpoint_probability / (2 * stretch),
-        corrected_at=None,
-        repairs=True,
     )
 
 
@@ -166,7 +164,7 @@ class RandomViews(SqlDeployment):
 
     async def _choose_worker(self) -> Service:
         def list_owners() -> list[Service]:
-            processes = [process for process, _, worker in self._workers if process.alive and worker.stages]
+            processes = [process for process, worker in self._workers if process.alive and worker.stages]
             return [service for service in self.services if service.process in processes and service.should_run]
 
         await self._wait_until_none(lambda: [] if list_owners() else ["no worker has partitions"])
@@ -206,7 +204,7 @@ class RandomViews(SqlDeployment):
                 yield record, fields
 
     def _find_forks(self) -> Iterator[str]:
-        for worker in (worker for process, _, worker in self._workers if process.alive):
+        for worker in (worker for process, worker in self._workers if process.alive):
             for tp, stage in worker.stages.items():
                 for operator in stage.operators_of(ViewOperator):
                     if operator.table is not None and not operator.shares:
@@ -252,7 +250,7 @@ class AddedReaders(RandomViews):
         await self._wait_until_none(self._find_copies)
 
     def _find_copies(self) -> Iterator[str]:
-        for worker in (worker for process, _, worker in self._workers if process.alive):
+        for worker in (worker for process, worker in self._workers if process.alive):
             for tp, stage in worker.stages.items():
                 runners = {runner for operator in stage.operators_of(ViewOperator) for runner in operator.runners}
                 for name, count in Counter(runner.view.name for runner in runners).items():

@@ -153,6 +153,7 @@ class OperatedViews(SqlDeployment):
         def erase() -> None:
             erasure = Erasure(self.settings, self.catalog, "customer", name)
             erasure.find()
+            self._wait_for_confirmation()
             erasure.erase()
             wait_for_views(self.settings, self.catalog, erasure.awaited_steps, no_report)
             erasure.finish()
@@ -166,6 +167,9 @@ class OperatedViews(SqlDeployment):
         for table in sorted(VIEWS.keys() & (self.cassandra.tables.keys() - absent_views)):
             if any(row.get("customer") == name for row in self._read_rows(table)):
                 raise ViolationError(f"{table} has rows of {name} after the erasure")
+
+    def _wait_for_confirmation(self) -> None:
+        """Is called in `fluvial erase` between its search and the deletion, and may block."""
 
     async def _delete(self) -> None:
         def delete() -> None:
@@ -238,7 +242,7 @@ class OperatedViews(SqlDeployment):
             ]
 
         await self._wait_until_none(lambda: [] if list_chunks() else ["there is no checkpoint"])
-        for process, _, _ in self._workers:
+        for process, _ in self._workers:
             process.kill()
         for index in list_chunks():
             value = log.records[index].value
@@ -263,11 +267,11 @@ class OperatedViews(SqlDeployment):
         self._restart(self._file, ",".join(name for name in self._file if name not in absent_views))
         return absent_views
 
-    def _restart(self, file: SqlFile, pipelines: str = "") -> None:
+    def _restart(self, file: SqlFile, names: str = "") -> None:
         """Stop workers and sinks. They start again with this file and this value of `--only`."""
-        self.trace.note(f"restart with {file} {pipelines}")
+        self.trace.note(f"restart with {file} {names}")
         self._install(declare(write_sql(file)))
-        self.settings = configured(self.settings, worker={"pipelines": pipelines})
+        self.settings = configured(self.settings, worker={"pipelines": names})
         for service in self.services:
             if service.app is not None and not service.app.stopping.is_set():
                 service.app.stopping.set()

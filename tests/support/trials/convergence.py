@@ -1,4 +1,4 @@
-"""A trial of the promise that every table converges to a batch query, with all shipped and example pipelines.
+"""A trial of the promise that every view converges to a batch query, with all shipped views and the Python examples.
 
 A plain Kafka producer sends history in random order and with duplicates during live traffic, while workers and sinks are killed.
 """
@@ -9,18 +9,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from fluvial.base.cassandra import connected
-from fluvial.base.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.operations.cluster import LocalCluster
-from fluvial.pipelines.alerts.check import check_alerts
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.oracle.comparison import TableReader
-from fluvial.serving.alerts.stored import time_range
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from support.all_tables import (
     BACKDATED_BUILDINGS,
     EXAMPLES,
@@ -70,7 +66,7 @@ class Size:
 
 
 class ConvergenceTrial(Trial):
-    """Workers, a sink and a ticker with their default settings, except for shorter sessions and checkpoint intervals."""
+    """Workers and a sink with their default settings, except for shorter sessions and checkpoint intervals."""
 
     ROW, TITLE = 28, "history in random order; SIGKILL workers and sinks"
 
@@ -81,12 +77,13 @@ class ConvergenceTrial(Trial):
         self.size = size
         self.workers = [f"worker-{number}" for number in range(size.workers)]
         self.commands: Commands
+        self._compared_with_own_sql: set[str] = set()
 
     def run_phases(self, stack: ExitStack) -> None:
         """Send everything during the kills, and wait until the tables equal SQL and the alerts follow from them."""
         self._separate(stack)
         self._declare(EXAMPLES)
-        for name in (*self.workers, "sink", "ticker"):
+        for name in (*self.workers, "sink"):
             self._start_service(name)
         producer = self._start_producer(stack)
         self._kill_repeatedly(self.workers)
@@ -102,18 +99,18 @@ class ConvergenceTrial(Trial):
         stack.callback(self.processes.close)
 
     def _declare(self, declarations: Sequence[str]) -> None:
-        """Provision the shipped pipelines, these declarations and some alert rules."""
+        """Provision the shipped views, these declarations and some alert rules."""
         (self.folder / "rules.py").write_text(RULES)
         files = ",".join([*declarations, str(self.folder / "rules.py")])
-        self.settings = configured(self.settings, worker={"declarations": files})
+        self.settings = configured(self.settings, worker={"declarations": files, "shipped": True})
         self.commands = Commands(environment(self.settings), self.folder)
         self.commands.run("init", "--quiet")
         self._store_buildings(FIRST_BUILDINGS)
-        self.catalog = load_catalog(self.settings)
+        self.catalog = load_catalog(self.settings).with_division(read_deployment(self.settings).division)
 
     def _store_buildings(self, buildings: Mapping[str, str]) -> None:
-        for meter, building in buildings.items():
-            self.commands.run("lookups", "set", "meters", meter, f"building={building}", "--valid-from", "1970-01-01")
+        rows = ", ".join(f"('{meter}', '{building}')" for meter, building in buildings.items())
+        self.commands.run("sql", f"INSERT INTO meters (meter, building) VALUES {rows}")
 
     def _start_service(self, name: str) -> None:
         self.processes.add(name, (FLUVIAL, name.partition("-")[0]), self.commands.environment)
@@ -134,29 +131,31 @@ class ConvergenceTrial(Trial):
         assert self.wait_until(lambda: not producer.has_history, START_SECONDS + self.size.seconds)
         self._store_buildings(BACKDATED_BUILDINGS)
         producer.stop()
-        topics = [topic for topic in self.catalog.topics if topic.role == "events"]
-        # A changing table has no windows.
-        producer.close_windows([t.name for t in topics if not t.schema.get(SQL_TABLE, {}).get("primary_key")])
         self._end_phase("sent")
 
     def _require_convergence(self, events: Mapping[str, Sequence[Event]], expected: dict[str, list[dict]]) -> None:
-        assert {pipeline.name for pipeline in self.catalog.engine.pipelines} == expected.keys()
+        assert expected.keys() <= self.catalog.results.keys()
+        self._compared_with_own_sql = set(expected)
         self.outcome.events = sum(map(len, events.values()))
-        with connected(self.settings.cassandra, "read") as session:
-            self._wait_until_converged(session, expected)
+        with connected(self.settings.cassandra, "read", keyspace=self.settings.cassandra.keyspace) as session:
+            self._wait_until_converged(ViewDeployment(self.settings, self.commands, session), expected)
         if "tables equal SQL" in self.outcome.phases:
             self._check_other_readers(expected)
         self.outcome.peak_mb = round(max(self.processes.peak_mb.values()), 1)
 
     def _require_equal_views(self, events: Mapping[str, Sequence[Event]]) -> None:
-        """Wait until the tables of `rides.VIEWS` equal their statements."""
+        """Wait until the views that `_require_convergence` has left out, such as `rides.VIEWS`, equal their statements."""
         with connected(self.settings.cassandra, "read", keyspace=self.settings.cassandra.keyspace) as session:
             views = ViewDeployment(self.settings, self.commands, session)
             fill_reference(views.reference, events)
-            if self.wait_until(lambda: not views.differences(), self.size.converge_seconds):
+            declared = [view.name for view in views.catalog.views if view.name not in self._compared_with_own_sql]
+            names = ",".join(name for name in declared if name not in views.catalog.alert_sources.values())
+            if self.wait_until(lambda: not views.differences(names), self.size.converge_seconds):
                 self._end_phase("views equal SQL")
-            self.outcome.violations += [f"I8: {name}: {line}" for name, line in views.differences().items()]
-            row_counts = {view.name: len(views.reference.compute(view.name)) for view in views.catalog.views}
+            self.outcome.violations += [f"I8: {name}: {line}" for name, line in views.differences(names).items()]
+            row_counts = {
+                view.name: len(views.reference.compute(view.name)) for view in views.catalog.select_views(names)
+            }
         self.outcome.seen["rows of views"] = row_counts
         self.outcome.rows += sum(row_counts.values())
         self.outcome.violations += [f"{name} has no rows to compare" for name, count in row_counts.items() if not count]
@@ -170,7 +169,7 @@ class ConvergenceTrial(Trial):
         """Wait until the workers and the sink commit further offsets."""
         progress = GroupProgress(self.settings.kafka)
         groups = {
-            self.settings.worker.group: self.catalog.event_schemas,
+            self.settings.worker.group: self.catalog.plans(),
             self.settings.sink.group: self.catalog.result_schemas,
         }
 
@@ -190,46 +189,54 @@ class ConvergenceTrial(Trial):
             self.kill("sink")
             self._wait_for_progress()
 
-    def _wait_until_converged(self, session: Any, expected: dict[str, list[dict]]) -> None:
-        problems: list[str] = []
-        unequal = list(self.catalog.engine.pipelines)
+    def _wait_until_converged(self, views: ViewDeployment, expected: dict[str, list[dict]]) -> None:
+        compared = [view for view in self.catalog.views if view.name in expected]
+        unequal = list(compared)
 
         def tables_equal_sql() -> bool:
             # One table at a time: reading all of them again and again would take the CPU from the workers.
-            while unequal and not self._table_problems(session, unequal[0], expected):
+            while unequal and not self._table_problems(views, unequal[0], expected):
                 del unequal[0]
             return not unequal
 
-        def alerts_follow() -> bool:
-            span = time_range(f"-{self.size.hours + 48}h", None)
-            checks = list(check_alerts(session, self.settings.cassandra.keyspace, self.catalog, (), span))
-            problems[:] = [f"{check.rule}: {line}" for check in checks for line in check.differences[:MAX_SHOWN]]
-            self.outcome.seen["alerts"] = {check.rule: check.alerts for check in checks}
-            return not problems
-
+        problems: list[str] = []
         if self.wait_until(tables_equal_sql, self.size.converge_seconds):
             self._end_phase("tables equal SQL")
-            if self.wait_until(alerts_follow, self.size.converge_seconds):
+            if self.wait_until(lambda: not self._alert_problems(views), self.size.converge_seconds):
                 self._end_phase("alerts follow")
+            else:
+                problems += self._alert_problems(views)
         # Again: nothing that was still on its way may have replaced a row.
-        problems += [line for p in self.catalog.engine.pipelines for line in self._table_problems(session, p, expected)]
+        problems += [line for view in compared for line in self._table_problems(views, view, expected)]
         self.outcome.rows = sum(map(len, expected.values()))
         self.outcome.violations += [f"I8: {problem}" for problem in problems]
 
+    def _alert_problems(self, views: ViewDeployment) -> list[str]:
+        """Check that each rule has an active alert for each row of its view."""
+        stored = list(views.session.execute("SELECT rule, resolved_at FROM alerts"))
+        self.outcome.seen["alerts"] = {
+            rule: sum(alert.rule == rule for alert in stored) for rule in self.catalog.alert_sources
+        }
+        problems = []
+        for rule, view in self.catalog.alert_sources.items():
+            active = sum(alert.rule == rule and alert.resolved_at is None for alert in stored)
+            if active != (rows := len(views.read(view))):
+                problems.append(f"{rule} has {active} active alerts, but {view} has {rows} rows")
+        return problems
+
     def _check_other_readers(self, expected: dict[str, list[dict]]) -> None:
-        """Check that archived results and live streams lead to the same rows, for a table with deletions and a rollup."""
+        """Check that archived results and live streams lead to the same rows, for a view with deletions and a rollup."""
         archive = self.folder / "results"
         self.commands.run("archive", "--to", str(archive), *(f"--results={name}" for name in OF_OTHER_READERS))
-        for pipeline in (p for p in self.catalog.engine.pipelines if p.name in OF_OTHER_READERS):
+        for view in self.catalog.select_views(",".join(OF_OTHER_READERS)):
             rows = {
-                "archive": archived_rows(archive, pipeline),
-                "live stream": asyncio.run(streamed_rows(self.settings, self.catalog, pipeline)),
+                "archive": archived_rows(archive, view),
+                "live stream": asyncio.run(streamed_rows(self.settings, self.catalog, view)),
             }
             for reader in rows:
-                lines = table_differences(pipeline, rows[reader], expected[pipeline.name])
+                lines = table_differences(view, rows[reader], expected[view.name])
                 self.outcome.violations += [f"I8: {reader}: {line}" for line in lines[:MAX_SHOWN]]
 
-    def _table_problems(self, session: Any, pipeline: Pipeline, expected: dict[str, list[dict]]) -> list[str]:
-        rows = [row.columns for row in TableReader(session, self.settings.cassandra.keyspace, pipeline.name).rows()]
-        lines = table_differences(pipeline, rows, expected[pipeline.name])
-        return [*lines[:MAX_SHOWN], *[f"{pipeline.name}: {len(lines)} differences"] * (len(lines) > MAX_SHOWN)]
+    def _table_problems(self, views: ViewDeployment, view: PlannedView, expected: dict[str, list[dict]]) -> list[str]:
+        lines = table_differences(view, views.read(view.name).to_pylist(), expected[view.name])
+        return [*lines[:MAX_SHOWN], *[f"{view.name}: {len(lines)} differences"] * (len(lines) > MAX_SHOWN)]

@@ -13,7 +13,6 @@ from pathlib import Path
 from fluvial.client import Client, sender
 from fluvial.client.outbox import BufferedEvent, Outbox
 
-# Events are only 10 ms apart, so that a repeated batch arrives before its minute window closes.
 START_MS, STEP_MS = 1_767_225_600_000, 10
 CHUNK = 200
 

@@ -11,25 +11,21 @@ from pathlib import Path
 
 from confluent_kafka import KafkaException
 
-from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.base.formats.avro.schema import read_datum
+from fluvial.base.formats.parsing.timestamps import ms_from_datetime
 from fluvial.deployment.ledger.balance import LedgerLine
 from fluvial.errors import FluvialError
-from fluvial.operations.audit.plain_reading import read_messages
 from fluvial.operations.cluster import LocalCluster
-from fluvial.pipelines.oracle.from_kafka import decode_message
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import Settings
-from fluvial.stream_apps.plan.graph import Catalog
 from support.commands import environment
-from support.deployment import create_topics, created_topics, declare, process_topic
+from support.deployment import READING, created_topics, declare, minute_pipeline, process_topic
 from support.gateway_process import GatewayProcess
-from support.kafka_oracle import partitions_of, reader_schema, registry
 from support.programs import FLUVIAL
 from support.proxy import Proxy
 from support.settings import configured
 from support.transport import ends
+from support.trials.checks import read_topic
 from support.trials.device import START_MS, STEP_MS
-from support.trials.pipelines import trial_pipelines
 from support.trials.report import Outcome
 from support.trials.trial import Trial
 
@@ -48,10 +44,9 @@ class DeviceTrial(Trial):
         kills: int, cuts: int, broker_kills: int = 0,
     ) -> None:  # fmt: skip
         super().__init__(Outcome(ROW, TITLE, seed, events // devices * devices), settings, folder, cluster)
-        minute, *_ = trial_pipelines(self.name, posts=False).pipelines
-        worker, self.catalog = declare([minute], self.folder)
+        worker, self.catalog = declare([minute_pipeline(self.name)], self.folder)
         self.settings = configured(self.settings, worker=worker)
-        self.topic = minute.source
+        (self.topic,) = self.catalog.table_topics
         self.events_per_device = events // devices
         self.devices = [f"device-{i}" for i in range(devices)]
         self.gateways = ["gateway-0", "gateway-1"]
@@ -61,7 +56,6 @@ class DeviceTrial(Trial):
 
     def run_phases(self, stack: ExitStack) -> None:
         """Start gateways and devices, inject each fault when the log is long enough, and check the log."""
-        create_topics(self.settings, Catalog([DECLARATION]))  # a gateway needs the shipped ones, too
         stack.enter_context(created_topics(self.settings, self.catalog))
         # Other tests on these servers use another file of pseudonym keys, which these gateways must not displace.
         gateways = [GatewayProcess(self.settings, self.folder, FLUVIAL_GATEWAY__PSEUDONYMS="") for _ in self.gateways]
@@ -136,26 +130,18 @@ class DeviceTrial(Trial):
         I1, I5: all events with the same identity must be equal. Apart from duplicates, each device's events must be in order.
         """
         values, last, repeats = defaultdict[str, dict[int, int]](dict), defaultdict[str, int](int), 0
-        brokers, schemas = self.settings.kafka.brokers, registry(self.settings.registry.url)
-        reader = reader_schema("fluvial.iot.SensorReading", SCHEMA_DIR)
-        for partition in partitions_of(brokers, self.topic):
-            for m in read_messages({"bootstrap.servers": brokers}, self.topic, partition):
-                event = decode_message(m, schemas, reader).event
-                if event is None:
-                    self.add_violation(f"I1: {self.topic}[{partition}]@{m.offset()} is not an event")
-                    continue
-                device, sequence, value = event["sensor_id"], event["sequence"], int(event["value"])
-                if sequence in values[device]:
-                    repeats += 1
-                elif sequence < last[device]:
-                    self.add_violation(f"I5: {device}: {sequence} is after {last[device]} in the log")
-                last[device] = max(sequence, last[device])
-                if values[device].setdefault(sequence, value) != value:
-                    self.add_violation(
-                        f"I1: {device}: {sequence} has the values {values[device][sequence]} and {value}"
-                    )
-                if event["event_time"] != START_MS + value * STEP_MS:
-                    self.add_violation(f"I1: {device}: {sequence} has a different event time than was sent")
+        for message in (m for m in read_topic(self.settings.kafka, self.topic) if not m.is_mark):
+            event = read_datum(message.value, READING)
+            device, sequence, value = event["sensor_id"], event["sequence"], int(event["value"])
+            if sequence in values[device]:
+                repeats += 1
+            elif sequence < last[device]:
+                self.add_violation(f"I5: {device}: {sequence} is after {last[device]} in the log")
+            last[device] = max(sequence, last[device])
+            if values[device].setdefault(sequence, value) != value:
+                self.add_violation(f"I1: {device}: {sequence} has the values {values[device][sequence]} and {value}")
+            if ms_from_datetime(event["event_time"]) != START_MS + value * STEP_MS:
+                self.add_violation(f"I1: {device}: {sequence} has a different event time than was sent")
         return values, repeats
 
     def _check_device(self, device: str, values: dict[int, int]) -> int:
@@ -175,14 +161,9 @@ class DeviceTrial(Trial):
     def _check_worker(self, ledger: Sequence[LedgerLine], repeats: int) -> None:
         """I4: check that a worker's ledger counts every event once, and every repeated one as a duplicate."""
         events = self.outcome.events
-        expected = {
-            "records": events + repeats,
-            "aggregated": events,
-            "duplicates": repeats,
-            "late": 0,
-            "dead_lettered": 0,
-        }
-        found = {name: sum(getattr(line, name) for line in ledger) for name in expected}
+        expected = {"aggregated": events, "duplicates": repeats, "dead_lettered": 0}
+        of_table = [line for line in ledger if line.pipeline.startswith("table:")]
+        found = {name: sum(getattr(line, name) for line in of_table) for name in expected}
         if found != expected:
             self.add_violation(f"I4: the worker counted {found}, expected {expected}")
         if not all(line.adds_up and line.covered == line.end for line in ledger):

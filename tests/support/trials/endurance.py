@@ -1,4 +1,4 @@
-"""One deployment with pipelines and views, for an hour or more: steady load, a changed declaration, and random faults."""
+"""One deployment with the shipped views, the Python examples and further views, for an hour or more: steady load, a changed declaration, and random faults."""
 
 import random
 import shutil
@@ -14,7 +14,6 @@ from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from support.all_tables import EXAMPLES, STATEMENTS, Event, expected_tables
 from support.programs import FLUVIAL
 from support.trials import ceilings, rides, shop, visits
-from support.trials.ceilings import MB
 from support.trials.convergence import Size
 from support.trials.disks import measure_servers
 from support.trials.long_trial import LongTrial
@@ -35,19 +34,16 @@ CHANGED_STATEMENTS = STATEMENTS | {
 
 
 class EnduranceTrial(LongTrial):
-    """Two workers, two sinks, a ticker and a copier with their default settings, on three brokers and three nodes."""
+    """Two workers, two sinks and a copier with their default settings, on three brokers and three nodes."""
 
     ROW, TITLE = ENDURANCE_ROW, "endurance: a random fault of a service or server about every 30 s"
-    SERVICES = ("worker-0", "worker-1", "sink-0", "sink-1", "ticker", "copier")
+    SERVICES = ("worker-0", "worker-1", "sink-0", "sink-1", "copier")
     MEASURED_IN_A_FULL_RUN = (
         "disk of a worker",
         "disk of a broker, logs",
         "disk of a broker, a partition of checkpoints",
         "disk of a node, tables",
-        f"forgotten keys of {visits.VISIT_MINUTE}",
-        visits.VISIT_MINUTE,
-        visits.MACHINE_RUNS,
-        *(f"state of {view}" for view in ceilings.STORED_COPIES),
+        *(f"state of {view}" for view in (*ceilings.STORED_COPIES, visits.VISIT_MINUTE, visits.MACHINE_RUNS)),
     )
 
     def __init__(self, seconds: float, seed: int, cluster: LocalCluster, folder: Path) -> None:
@@ -76,7 +72,6 @@ class EnduranceTrial(LongTrial):
         for name in self.SERVICES:
             self._start_service(name)
         producer = self._start_producer(stack)
-        # `author_sessions` identifies posts without their time, so an endless session would have to keep all of them.
         producer.authors_take_turns = True
         producer.unreliable_share = UNRELIABLE_SHARE
         others = [orders, *self._new_producers()]
@@ -115,9 +110,9 @@ class EnduranceTrial(LongTrial):
             with self._reporting_errors(type(other).__name__):
                 assert other.is_alive(), "it has stopped sending"
                 other.stop()
-        with self._reporting_errors("closing the windows"):
+        with self._reporting_errors("the last events"):
             self._finish_sending(producer)
-        with self._reporting_errors("the comparison of pipelines"):
+        with self._reporting_errors("the comparison with independent SQL"):
             expected = expected_tables(self._events, CHANGED_STATEMENTS) | shop.expected_shop_tables(self._events)
             self._require_convergence(self._events, expected | visits.expected_visit_tables(self._events))
         with self._reporting_errors("the comparison of views"):
@@ -128,7 +123,7 @@ class EnduranceTrial(LongTrial):
         kafka, worker = self.settings.kafka, self.settings.worker
         topic, sources = kafka.topic(checkpoint_topic(worker.group)), self.catalog.plans("")
         counts = partition_counts(kafka, {topic, *sources})
-        places = [StateId(source, number, worker.generation) for source in sources for number in range(counts[source])]
+        places = [StateId(source, number, 0) for source in sources for number in range(counts[source])]
         self._checkpoints = CheckpointFollower(kafka, topic, counts[topic], places)
 
     def _sample_state(self) -> None:
@@ -145,11 +140,11 @@ class EnduranceTrial(LongTrial):
         self.levels.save(
             self._share, {"arrays": arrays, "events": {topic: len(sent) for topic, sent in events.items()}}
         )
-        self.levels.add_usages(self._share, ceilings.measure_state(arrays, events, int(time.time() * 1000)))
-        self.levels.add(self._share, "steady state", "MB of state", ceilings.steady_bytes(arrays) / MB)
+        self.levels.add_usages(self._share, ceilings.measure_state(arrays, events, ceilings.count_copies(self.catalog)))
 
     def _find_disk_ceiling(self) -> float:
-        return ceilings.most_view_bytes(self._events)  # either worker may have all partitions
+        # Either worker may have all partitions.
+        return ceilings.most_state_bytes(self._events, ceilings.count_copies(self.catalog).values())
 
     def _inject_faults_until(self, share: float) -> None:
         while self._share < share:
@@ -160,7 +155,7 @@ class EnduranceTrial(LongTrial):
                 self._is_change_applied()
 
     def _start_change(self, declaration: Path) -> None:
-        """Add an aggregate to a pipeline that has rollups and a lookup, and apply that while the faults go on."""
+        """Add an aggregate to a view that has rollups, and apply that while the faults go on."""
         text = declaration.read_text()
         assert text.count(PEAK) == 1
         declaration.write_text(text.replace(PEAK, WITH_LOW).replace("Lookup, Max,", "Lookup, Max, Min,"))

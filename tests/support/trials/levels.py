@@ -12,11 +12,9 @@ from support.trials.ceilings import Usage
 
 # Shares of the run whose medians are compared. Before the first, the services restart for a change, and their caches fill.
 PERIODS = (0.5, 0.7), (0.8, 1.0)
-# Windows of an hour fill and close, so those of the state are an hour apart in a run of two hours.
-PERIODS_OF_STATE = (0.35, 0.5), (0.85, 1.0)
 TOLERATED_GROWTH = 0.1
 # By unit: growth that is no sign of a leak, however small the level is.
-TOLERATED_AMOUNTS = {"MB of memory": 10.0, "file descriptors": 10.0, "MB of state": 2.0}
+TOLERATED_AMOUNTS = {"MB of memory": 10.0, "file descriptors": 10.0}
 
 
 @dataclass(frozen=True)
@@ -93,8 +91,7 @@ class Levels:
 
     def _amounts_by_period(self, subject: str, unit: str) -> list[list[float]]:
         samples = self._samples[subject, unit]
-        periods = PERIODS_OF_STATE if unit == "MB of state" else PERIODS
-        return [[amount for share, amount in samples if begin <= share <= end] for begin, end in periods]
+        return [[amount for share, amount in samples if begin <= share <= end] for begin, end in PERIODS]
 
 
 def _describe_usage(usage: Usage) -> str:

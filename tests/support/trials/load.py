@@ -1,4 +1,4 @@
-"""The load of a fault trial: seeded readings and posts, some out of order, duplicated, late or bad, with ticks between them.
+"""The load of a fault trial: seeded readings and posts, some out of order, duplicated, late or bad.
 
 `LoadPublisher` publishes them and records which ones Kafka acknowledged.
 """
@@ -9,14 +9,13 @@ import random
 import struct
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.base.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.errors import PublishError
-from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.settings import KafkaSettings
 
 BASE_MS = 1_704_067_200_000  # 2024-01-01, a Monday
@@ -25,13 +24,14 @@ DAY_MS = 86_400_000
 # Steps that are published immediately: enough for the first rows.
 INITIAL_STEPS = 8
 UNKNOWN_SCHEMA = 2_000_000_000
+READINGS, POSTS = "readings", "posts"
 
 
 @dataclass(frozen=True)
 class Shape:
     """The size of a load and its share of unusual events.
 
-    ``events`` are published over about ``seconds``. ``duplicates``, ``late``, ``poison`` (bad records) and ``ticks`` are
+    ``events`` are published over about ``seconds``. ``duplicates``, ``late`` and ``poison`` (bad records) are
     shares of the events. After the share ``good`` of the load, all records are bad.
     """
 
@@ -43,7 +43,6 @@ class Shape:
     duplicates: float = 0.03
     late: float = 0.01
     poison: float = 0.01
-    ticks: float = 0.002
     times_sent: int = 1
     good: float = 1.0
 
@@ -58,72 +57,51 @@ class Chunk:
 
 
 class Load:
-    """Generates the records of a trial from a seeded random generator."""
+    """Generates the records of a trial from a seeded random generator. ``writers`` are by table: readings, and perhaps posts.
 
-    def __init__(
-        self,
-        rng: random.Random,
-        shape: Shape,
-        partitions: int,
-        readings: tuple[str, DatumWriter],
-        posts: tuple[str, DatumWriter] | None,
-    ) -> None:
+    Attributes:
+        events: the valid events of the chunks so far, by table and without their duplicates.
+    """
+
+    def __init__(self, rng: random.Random, shape: Shape, writers: Mapping[str, DatumWriter]) -> None:
         self._rng = rng
         self.shape = shape
-        self._partitions = partitions
-        self._readings = readings
-        self._posts = posts
+        self._writers = writers
         self._only_bad = False
+        self.events: dict[str, list[dict[str, Any]]] = {table: [] for table in writers}
 
-    def chunks(self) -> Iterator[Chunk]:
-        """Yield chunks of a tenth of a second, and finally ticks that close all windows."""
+    def chunks(self, kafka: KafkaSettings) -> Iterator[Chunk]:
+        """Yield chunks of a tenth of a second."""
         s = self.shape
         steps = max(1, int(s.seconds * 10))
-        share = 0.3 if self._posts else 0.0
+        share = 0.3 if POSTS in self._writers else 0.0
         posts_each, readings_each = round(s.events * share / steps), round(s.events * (1 - share) / steps)
         sequences = [0] * s.keys
         for step in range(steps):
             now = BASE_MS + int(s.event_minutes * MINUTE_MS * (step + 1) / steps)
             self._only_bad = step >= s.good * steps
             at = step / 10 if step >= INITIAL_STEPS else 0.0
-            topic, writer = self._readings
-            records = [r for _ in range(readings_each) for r in self._reading(writer, now, sequences)]
-            yield Chunk(at, topic, self._with_ticks(records, now) * s.times_sent)
-            if self._posts:
-                topic, writer = self._posts
-                records = [r for n in range(posts_each) for r in self._post(writer, now, step * posts_each + n)]
-                yield Chunk(at, topic, self._with_ticks(records, now) * s.times_sent)
-        end = BASE_MS + int(s.event_minutes * MINUTE_MS) + 2 * DAY_MS
-        for topic in [self._readings[0], *([self._posts[0]] if self._posts else [])]:
-            yield Chunk(s.seconds, topic, [partition_tick(p, end) for p in range(self._partitions)])
+            records = [r for _ in range(readings_each) for r in self._reading(now, sequences)]
+            yield Chunk(at, kafka.topic(READINGS), records * s.times_sent)
+            if POSTS in self._writers:
+                records = [r for n in range(posts_each) for r in self._post(now, step * posts_each + n)]
+                yield Chunk(at, kafka.topic(POSTS), records * s.times_sent)
 
-    def _with_ticks(self, records: list[ProducerRecord], now: int) -> list[ProducerRecord]:
-        rng, behind = self._rng, int(2 * self.shape.disorder_seconds * 1000)
-        for _ in range(len(records)):
-            if rng.random() < self.shape.ticks:
-                at = rng.randrange(len(records) + 1)
-                records.insert(at, partition_tick(rng.randrange(self._partitions), now - behind))
-        return records
-
-    def _reading(self, writer: DatumWriter, now: int, sequences: list[int]) -> list[ProducerRecord]:
+    def _reading(self, now: int, sequences: list[int]) -> list[ProducerRecord]:
         rng, s = self._rng, self.shape
         i = rng.randrange(s.keys)
         sensor = f"sensor-{i:03d}"
         sequences[i] += 1
         event = {
             "sensor_id": sensor,
-            "site": "",
             "metric": rng.choice(("t", "h")),
             "event_time": self._time(now),
             "value": rng.gauss(20, 5),
-            "unit": None,
-            "sequence": sequences[i] if rng.random() < 0.9 else None,
+            "sequence": sequences[i],
         }
-        if rng.random() < 0.001:
-            return [keyed_tick(sensor.encode(), now)]
-        return self._records(sensor.encode(), event, writer, "value")
+        return self._records(READINGS, sensor.encode(), event)
 
-    def _post(self, writer: DatumWriter, now: int, n: int) -> list[ProducerRecord]:
+    def _post(self, now: int, n: int) -> list[ProducerRecord]:
         rng = self._rng
         author = f"author-{min(int(rng.expovariate(0.2)), 40)}"
         tags = [f"tag-{min(int(rng.expovariate(0.3)), 15)}" for _ in range(rng.choice((0, 1, 1, 2, 3)))]
@@ -132,12 +110,9 @@ class Load:
             "author_id": author,
             "network": rng.choice(("a", "b")),
             "event_time": self._time(now),
-            "text": "text",
-            "language": None,
             "hashtags": tags,
-            "reply_to": None,
         }
-        return self._records(author.encode(), event, writer, "event_time")
+        return self._records(POSTS, author.encode(), event)
 
     def _time(self, now: int) -> int:
         rng, s = self._rng, self.shape
@@ -145,17 +120,17 @@ class Load:
             return now - rng.randrange(5 * MINUTE_MS, 30 * MINUTE_MS)
         return now - int(rng.random() ** 2 * s.disorder_seconds * 1000)
 
-    def _records(self, key: bytes, event: dict[str, Any], writer: DatumWriter, field: str) -> list[ProducerRecord]:
-        rng, s = self._rng, self.shape
-        if self._only_bad or rng.random() < s.poison:
-            # An invalid value only concerns the pipelines that use it, so it would interrupt a run of bad records.
-            return [ProducerRecord(key, bad_value(rng, event, writer, "event_time" if self._only_bad else field))]
+    def _records(self, table: str, key: bytes, event: dict[str, Any]) -> list[ProducerRecord]:
+        rng, writer = self._rng, self._writers[table]
+        if self._only_bad or rng.random() < self.shape.poison:
+            return [ProducerRecord(key, bad_value(rng, event, writer))]
+        self.events[table].append(event)
         record = ProducerRecord(key, writer.write(event))
-        return [record, record] if rng.random() < s.duplicates else [record]
+        return [record, record] if rng.random() < self.shape.duplicates else [record]
 
 
-def bad_value(rng: random.Random, event: dict[str, Any], writer: DatumWriter, field: str) -> bytes | None:
-    """Return a random kind of value that a worker must dead-letter: malformed, or with an invalid ``field``."""
+def bad_value(rng: random.Random, event: dict[str, Any], writer: DatumWriter) -> bytes | None:
+    """Return a random kind of value that a worker must dead-letter: malformed, or from the future."""
     good = writer.write(event)
     kind = rng.randrange(9)
     if kind == 0:
@@ -176,9 +151,7 @@ def bad_value(rng: random.Random, event: dict[str, Any], writer: DatumWriter, fi
         return good[:5] + b"\x01" * 40
     if kind == 7:
         return good[:5] + b"\x80" * 11 + good[5:]
-    nan = {"value": float("nan")} if field == "value" else {}
-    future = {"event_time": int(time.time() * 1000) + 10 * DAY_MS}
-    return writer.write(event | (nan or future))
+    return writer.write(event | {"event_time": int(time.time() * 1000) + 10 * DAY_MS})
 
 
 @dataclass

@@ -11,8 +11,7 @@ from collections.abc import Mapping, Sequence
 import fastavro
 from confluent_kafka import Producer
 
-from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.base.formats.record_batches import TICK_HEADER
+from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
 from fluvial.base.transport.registry import Registry
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -23,8 +22,6 @@ STEP_SECONDS = 0.1
 LINGER_MS = 1_000
 DUPLICATES = 0.1
 LONGEST_DELAY_MS = 10 * MINUTE_MS
-# After this time, even the windows of months have closed.
-CLOSING_MS = 200 * DAY_MS
 FLUSH_SECONDS = 120
 # Until an author's next turn, the session has closed.
 TURN_MS = 2 * MINUTE_MS
@@ -96,13 +93,6 @@ class SteadyProducer(threading.Thread):
         for *_, topic, event in sorted(self._delayed):
             if event["event_time"] <= now_ms:
                 self.send(topic, event)
-        self._flush()
-
-    def close_windows(self, topics: Sequence[str]) -> None:
-        """Let so much time pass for the workers that all windows close. ``topics`` are names in Kafka."""
-        headers = [(TICK_HEADER, b"%d" % (time.time_ns() // 1_000_000 + CLOSING_MS))]
-        for topic, partition in itertools.product(topics, range(self._kafka.partitions)):
-            self._producer.produce(topic, partition=partition, headers=headers, on_delivery=self._note_error)
         self._flush()
 
     def _flush(self) -> None:

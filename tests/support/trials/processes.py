@@ -15,7 +15,7 @@ from support.forked import Process, start_process
 
 STOP_SECONDS = 120.0
 STARTED = "---- started"
-_WITHOUT_START_IN_LOG = ("ticker", "gateway", "api")
+_WITHOUT_START_IN_LOG = ("ticker", "gateway", "api")  # earlier releases have a ticker
 PAGE = os.sysconf("SC_PAGE_SIZE")
 
 

@@ -22,7 +22,8 @@ The latest results of the runs that [testing](../../tests/README.md) explains. E
 Each result has the version of fluvial, the date and the machine of its run. `make faults-report` writes this page."""
 TRIALS_HEAD = """## Fault trials
 
-`make faults` and `make faults-of-servers`. After each trial, the log, the tables and the ledger are compared with the oracle.
+`make faults` and `make faults-of-servers`. After each trial, the log, the views, the dead letters and the ledger are
+compared with the published events.
 A recovery is the time from killing a process until its group has committed all records that were in the log then.
 Trials with `acks=1` or unclean leader election show that these settings lose records; that is no violation."""
 TRIALS_COLUMNS = (
@@ -95,7 +96,7 @@ def page(runs: Sequence[dict[str, Any]], published: str = "") -> str:
     parts = (
         HEAD,
         _endurance(years[-1], YEAR_HEADING, "application") if years else sections.get(YEAR_HEADING),
-        _endurance(endurance[-1], "## Endurance", "pipelines") if endurance else sections.get("## Endurance"),
+        _endurance(endurance[-1], "## Endurance", "examples") if endurance else sections.get("## Endurance"),
         _simulation(simulations) if simulations else sections.get("## Simulation"),
         _trials(trials, sections.get("## Fault trials", "")),
     )

@@ -10,7 +10,7 @@ from confluent_kafka import Producer
 from fluvial.base.transport.connection import librdkafka_config
 from support.trials.checks import read_topic
 from support.trials.load import Chunk, LoadPublisher, Shape
-from support.trials.trial import SESSION_SECONDS, PipelineTrial, Scenario
+from support.trials.trial import SESSION_SECONDS, Scenario, ViewTrial
 
 CHECKPOINT_FAILPOINTS = (
     "checkpoint.amid-chunks",
@@ -25,7 +25,7 @@ WORKER_FAILPOINTS = (
 MANY_LATE = Shape(late=0.3, seconds=20.0)
 
 
-def kill_workers(t: PipelineTrial) -> None:
+def kill_workers(t: ViewTrial) -> None:
     """Kill one or all workers at random times."""
     for _ in range(t.rng.randint(2, 4)):
         t.wait(0.2, 3.0)
@@ -33,12 +33,12 @@ def kill_workers(t: PipelineTrial) -> None:
             t.kill(name)
 
 
-def kill_at_failpoints(t: PipelineTrial) -> None:
+def kill_at_failpoints(t: ViewTrial) -> None:
     """Kill a worker between folding, publishing and acknowledging."""
     _kill_at(t, t.workers, WORKER_FAILPOINTS)
 
 
-def kill_sink_before_commit(t: PipelineTrial) -> None:
+def kill_sink_before_commit(t: ViewTrial) -> None:
     """Kill the sink after it has written rows and before it commits offsets; in half of the trials also at a random time."""
     _kill_at(t, [t.sink], ("sink.between-write-and-commit",))
     if t.rng.random() < 0.5:
@@ -46,18 +46,12 @@ def kill_sink_before_commit(t: PipelineTrial) -> None:
         t.kill(t.sink)
 
 
-def kill_during_checkpoint(t: PipelineTrial) -> None:
+def kill_during_checkpoint(t: ViewTrial) -> None:
     """Kill a worker while it writes a checkpoint."""
     _kill_at(t, t.workers, CHECKPOINT_FAILPOINTS)
 
 
-def kill_during_repair(t: PipelineTrial) -> None:
-    """Kill a worker after it has published corrections and before it has noted that; then also at random times."""
-    _kill_at(t, t.workers, ("worker.between-repair-and-settle",))
-    kill_workers(t)
-
-
-def pause_past_session_timeout(t: PipelineTrial) -> None:
+def pause_past_session_timeout(t: ViewTrial) -> None:
     """Pause a worker until its partitions are reassigned, then resume it as a zombie."""
     t.wait(0.5, 3.0)
     name = t.rng.choice(t.workers)
@@ -72,7 +66,7 @@ def pause_past_session_timeout(t: PipelineTrial) -> None:
         t.processes.by_name[name].may_exit = False
 
 
-def rolling_restart(t: PipelineTrial) -> None:
+def rolling_restart(t: ViewTrial) -> None:
     """Restart all processes one after the other under load."""
     order = [*t.workers, t.sink]
     t.rng.shuffle(order)
@@ -81,7 +75,7 @@ def rolling_restart(t: PipelineTrial) -> None:
         t.restart(name)
 
 
-def rebalance_storm(t: PipelineTrial) -> None:
+def rebalance_storm(t: ViewTrial) -> None:
     """Add and remove workers repeatedly."""
     for i in range(t.rng.randint(2, 4)):
         name = f"guest-{i}"
@@ -95,7 +89,7 @@ def rebalance_storm(t: PipelineTrial) -> None:
             t.stop(name, signal.SIGINT)
 
 
-def pause_cassandra(t: PipelineTrial) -> None:
+def pause_cassandra(t: ViewTrial) -> None:
     """Pause Cassandra, as a long garbage collection does: responses are late and writes are retried."""
     t.wait(0.5, 2.0)
     t.pause_server("cassandra-1", 15.0, 22.0)
@@ -104,7 +98,7 @@ def pause_cassandra(t: PipelineTrial) -> None:
         t.kill(t.sink)
 
 
-def damage_checkpoints(t: PipelineTrial) -> None:
+def damage_checkpoints(t: ViewTrial) -> None:
     """Kill the workers and corrupt, truncate or empty their newest checkpoints, which they must then ignore."""
     for _ in range(t.rng.randint(1, 2)):
         t.wait(1.5, 3.0)
@@ -115,13 +109,13 @@ def damage_checkpoints(t: PipelineTrial) -> None:
     t.kill(t.rng.choice(t.workers))
 
 
-def process_bad_records(t: PipelineTrial) -> None:
+def process_bad_records(t: ViewTrial) -> None:
     """Kill a worker while a quarter of the records are bad."""
     t.wait(1.0, 4.0)
     t.kill(t.rng.choice(t.workers))
 
 
-def publish_only_bad_records(t: PipelineTrial) -> None:
+def publish_only_bad_records(t: ViewTrial) -> None:
     """Publish only bad records from some time on, as after a faulty deployment.
 
     The workers must pause, and continue after their limits for dead letters are raised.
@@ -137,7 +131,7 @@ def publish_only_bad_records(t: PipelineTrial) -> None:
         t.start(name, FLUVIAL_WORKER__DEAD_LETTER_RATIO="1", FLUVIAL_WORKER__DEAD_LETTER_RUN="1000000000")
 
 
-def send_duplicates(t: PipelineTrial) -> None:
+def send_duplicates(t: ViewTrial) -> None:
     """Publish all records again and a part of them a third time, and kill a worker."""
     chunks = t.publisher.chunks
     others = [LoadPublisher(t.settings.kafka, c) for c in (chunks, list(_first_chunks(t.rng, chunks)))]
@@ -155,13 +149,13 @@ def send_duplicates(t: PipelineTrial) -> None:
             t.add_violation(f"I1: publishing failed: {other.error!r}")
 
 
-def pause_registry(t: PipelineTrial) -> None:
+def pause_registry(t: ViewTrial) -> None:
     """Pause the schema registry: only records with unknown schemas must wait."""
     t.wait(0.2, 1.0)
     t.pause_server("registry", 4.0, 12.0)
 
 
-def disturb_network(t: PipelineTrial) -> None:
+def disturb_network(t: ViewTrial) -> None:
     """Cut, delay, reset, half-close or refuse connections to Kafka, Cassandra or both."""
     for _ in range(t.rng.randint(3, 5)):
         t.wait(0.2, 2.0)
@@ -182,25 +176,25 @@ ROWS: dict[str, Scenario] = {
     "18": Scenario(18, "damaged checkpoints", damage_checkpoints),
     "19": Scenario(19, "a quarter is poison", process_bad_records, Shape(poison=0.25)),
     "20": Scenario(
-        20, "all is poison", publish_only_bad_records, Shape(good=0.4, ticks=0.0), posts=0.0,
+        20, "all is poison", publish_only_bad_records, Shape(good=0.4), posts=0.0,
         environment={"FLUVIAL_WORKER__DEAD_LETTER_RUN": "200"},
     ),
     "21": Scenario(21, "everything is sent three times, by several producers", send_duplicates, Shape(events=3000, times_sent=3)),
     "23": Scenario(23, "the registry is away", pause_registry),
-    "25": Scenario(25, "30 % are late; SIGKILL a worker in the middle of a repair", kill_during_repair, MANY_LATE, posts=1.0),
+    "25": Scenario(25, "30 % are late; SIGKILL a worker", kill_workers, MANY_LATE, posts=1.0),
     "26": Scenario(26, "30 % are late; SIGSTOP a worker past its session", pause_past_session_timeout, MANY_LATE, posts=1.0),
     "27": Scenario(27, "30 % are late; rebalance storm", rebalance_storm, MANY_LATE, posts=1.0),
 }  # fmt: skip
 
 
-def _kill_at(t: PipelineTrial, names: list[str], failpoints: tuple[str, ...]) -> None:
+def _kill_at(t: ViewTrial, names: list[str], failpoints: tuple[str, ...]) -> None:
     for _ in range(t.rng.randint(1, 2)):
         name = t.rng.choice(names)
         t.restart(name, f"{t.rng.choice(failpoints)}=kill@{t.rng.randint(1, 4)}")
         t.wait_for_exit(name, 15.0)
 
 
-def _damage_records(t: PipelineTrial, topic: str) -> None:
+def _damage_records(t: ViewTrial, topic: str) -> None:
     newest = {m.key: m for m in read_topic(t.settings.kafka, topic) if m.key}
     records = [m for m in newest.values() if m.value]
     if not records:

@@ -1,13 +1,13 @@
 """Runs a fault trial: publish events, inject seeded faults into real processes, and check the invariants.
 
-A row of the fault matrix is a `Scenario`. Its function ``faults`` gets the running `PipelineTrial` and injects the faults:
+A row of the fault matrix is a `Scenario`. Its function ``faults`` gets the running `ViewTrial` and injects the faults:
 
-    def kill_workers(t: PipelineTrial) -> None:
+    def kill_workers(t: ViewTrial) -> None:
         for _ in range(t.rng.randint(2, 3)):
             t.wait(0.5, 3.0)
             t.kill(t.rng.choice(t.workers))
 
-    outcome = PipelineTrial(Scenario(1, "SIGKILL a worker", kill_workers), 17, settings, tmp_path).run()
+    outcome = ViewTrial(Scenario(1, "SIGKILL a worker", kill_workers), 17, settings, tmp_path).run()
     assert not outcome.violations
 
 Random decisions use ``t.rng``, so that a seed repeats them.
@@ -27,6 +27,7 @@ from typing import Literal
 
 from fluvial.base.cassandra import connected
 from fluvial.base.formats.avro.schema import DatumWriter
+from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.errors import FluvialError
@@ -36,16 +37,15 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
-from support.deployment import created_topics, declare
+from support.deployment import separate_deployment
 from support.programs import FLUVIAL
 from support.proxy import Proxy
 from support.settings import configured
 from support.trials import checks
-from support.trials.load import Chunk, Load, LoadPublisher, Shape
-from support.trials.pipelines import trial_pipelines
+from support.trials.load import LoadPublisher, Shape
 from support.trials.processes import ManagedProcess, Processes
 from support.trials.report import Outcome
-from support.trials.views import KEY_FIELDS, TrialViews
+from support.trials.views import TrialViews
 from support.trials.watch import ConsumerGroups, VersionReader
 from support.view_deployments import ViewDeployment
 from support.waiting import rest
@@ -56,7 +56,6 @@ DRAIN_SECONDS = 150.0
 START_SECONDS = 300.0
 PEAK_MB = 1200.0
 CHECK_SECONDS = 0.1
-KEYSPACE = "faults"
 
 NetworkFault = Literal["cut", "delay", "reset", "half_close", "refuse"]
 
@@ -209,14 +208,14 @@ class Trial:
 class Scenario:
     """A row of the fault matrix.
 
-    ``posts`` is the share of trials that also have session windows and rekeyed topics. ``environment`` contains additional
+    ``posts`` is the share of trials that also have posts, with their sessions and hashtags. ``environment`` contains additional
     settings of all processes. ``failpoints``, by process name, apply to the first start. ``proxied``: all clients connect to
     the cluster through `Trial.proxies`; it must have a proxied listener.
     """
 
     row: int
     title: str
-    faults: Callable[["PipelineTrial"], None]
+    faults: Callable[["ViewTrial"], None]
     shape: Shape = Shape()  # noqa: RUF009 -- frozen
     workers: int = 2
     partitions: int = 3
@@ -227,31 +226,29 @@ class Scenario:
     proxied: bool = False
 
 
-class PipelineTrial(Trial):
-    """Workers and a sink that run pipelines and views over a seeded load, during the faults of a scenario."""
+class ViewTrial(Trial):
+    """Workers and a sink that run views over a seeded load, during the faults of a scenario."""
 
     def __init__(
         self, scenario: Scenario, seed: int, settings: Settings, folder: Path, cluster: LocalCluster | None = None
     ) -> None:
         super().__init__(Outcome(scenario.row, scenario.title, seed), settings, folder, cluster)
         self.scenario = scenario
-        self.declared = trial_pipelines(self.name, posts=self.rng.random() < scenario.posts)
-        worker, _ = declare(self.declared.pipelines, self.folder)
-        self.views = TrialViews(self.name, random.Random(f"views {scenario.row}/{seed}"), scenario.shape)
+        has_posts = self.rng.random() < scenario.posts
+        self.views = TrialViews(random.Random(f"views {scenario.row}/{seed}"), scenario.shape, has_posts=has_posts)
         sql_file = self.folder / "views.sql"
         sql_file.write_text(self.views.declarations)
         self.settings = configured(
             self.settings,
-            worker={"declarations": f"{worker['declarations']},{sql_file}", "shipped": False},
-            kafka={"partitions": scenario.partitions, "topic_prefix": f"{self.name}."},
-            cassandra={"keyspace": KEYSPACE},
+            worker={"declarations": str(sql_file), "shipped": False},
+            kafka={"partitions": scenario.partitions},
         )
-        self.catalog = load_catalog(self.settings)
-        self._commands = Commands(environment(self.settings), self.folder)
         self.workers = [f"worker-{i}" for i in range(1, scenario.workers + 1)]
         self.sink = "sink-1"
         self.restart_seconds = self.rng.choice((0.0, 0.0, 0.5, 2.0))
         self.environment: dict[str, str] = {}
+        self._commands: Commands
+        self._writers: dict[str, DatumWriter]
         self.publisher: LoadPublisher
         self.groups: ConsumerGroups
 
@@ -273,10 +270,12 @@ class PipelineTrial(Trial):
 
     def run_phases(self, stack: ExitStack) -> None:
         """Publish the load, inject the faults, wait until everything is processed, and check the invariants."""
+        self.settings = stack.enter_context(separate_deployment(self.settings, "faults"))
+        stack.callback(self.processes.close)
         clients = self._with_proxies(stack) if self.scenario.proxied else self.settings
-        self._prepare(stack, clients)
+        self._prepare(clients)
         self._end_phase("prepared")
-        reader = VersionReader(self.settings.cassandra, self.catalog.engine.pipelines)
+        reader = VersionReader(self.settings.cassandra, self.catalog.views)
         for name in (*self.workers, self.sink):
             self.processes.start(name, self.scenario.failpoints.get(name, ""))
         with reader, self.publisher:
@@ -306,35 +305,24 @@ class PipelineTrial(Trial):
         self.proxies["cassandra-1"] = node
         return configured(s, kafka={"brokers": brokers}, cassandra={"contact_points": "127.0.0.1", "port": node.port})
 
-    def _prepare(self, stack: ExitStack, clients: Settings) -> None:
+    def _prepare(self, clients: Settings) -> None:
         s = self.settings
-        stack.enter_context(created_topics(s, self.catalog))
-        stack.callback(self._drop_tables)
+        self._commands = Commands(environment(s), self.folder)
         self._commands.run("init")
+        self.catalog = load_catalog(s).with_division(read_deployment(s).division)
+        self._writers = {name: self._create_writer(table.topic) for name, table in self.catalog.tables.items()}
         results = frozenset(result.result_topic for result in self.catalog.results.values())
         self.groups = ConsumerGroups(s.kafka, {s.worker.group: frozenset(self.catalog.plans()), s.sink.group: results})
-        self.publisher = LoadPublisher(clients.kafka, self._build_chunks())
+        self.publisher = LoadPublisher(clients.kafka, self.views.build_chunks(s.kafka, self._writers))
         self.environment = environment(clients, **self.scenario.environment)
         for name in self.workers:
             self.add_worker(name)
         self.processes.add(self.sink, (FLUVIAL, "sink"), self.environment)
 
-    def _build_chunks(self) -> list[Chunk]:
-        kafka = self.settings.kafka
-        readings, *posts = ((topic, self._create_writer(topic)) for topic in self.declared.sources)
-        load = Load(self.rng, self.scenario.shape, kafka.partitions, readings, posts[0] if posts else None)
-        table_writers = {table: self._create_writer(kafka.topic(table)) for table in KEY_FIELDS}
-        return sorted([*load.chunks(), *self.views.build_chunks(kafka, table_writers)], key=lambda chunk: chunk.at)
-
     def _create_writer(self, topic: str) -> DatumWriter:
         schema = self.catalog.schema_of(topic)
         with Registry(self.settings.registry) as registry:
             return DatumWriter(schema, registry.schema_id(f"{topic}-value", schema))
-
-    def _drop_tables(self) -> None:
-        with connected(self.settings.cassandra, "write", keyspace=KEYSPACE) as session:
-            for name in self.catalog.results:
-                session.execute(f"DROP TABLE IF EXISTS {name}", timeout=60)
 
     def _has_progress(self) -> bool:
         try:
@@ -353,8 +341,8 @@ class PipelineTrial(Trial):
             nonlocal last
             try:
                 lag, ends = self.groups.lag()
-                if lag == 0:  # repairs are no lag; the checkpoints show them
-                    lag = sum(e.repair_due + e.end - e.covered for e in read_ledger(self.settings, self.catalog))
+                if lag == 0:  # the checkpoints must cover the log too
+                    lag = sum(e.end - e.covered for e in read_ledger(self.settings, self.catalog))
             except FluvialError:
                 return False
             # The lag must be 0 twice with the same end offsets: processed records may have produced new ones in between.
@@ -365,7 +353,7 @@ class PipelineTrial(Trial):
             self.add_violation(f"I6: the views are not up to date after {DRAIN_SECONDS:.0f} s")
         if not self.wait_until(settled, DRAIN_SECONDS):
             lag, _ = self.groups.lag()
-            self.add_violation(f"I6: {lag} records are not processed, or repairs not done, after {DRAIN_SECONDS:.0f} s")
+            self.add_violation(f"I6: {lag} records are not processed after {DRAIN_SECONDS:.0f} s")
         self.groups.update_recoveries()
 
     def _follow_views(self) -> Callable[[], bool]:
@@ -380,25 +368,26 @@ class PipelineTrial(Trial):
 
     def _check_views(self) -> None:
         self.outcome.rows += sum(map(len, self.views.expected.values()))
-        with connected(self.settings.cassandra, "read", keyspace=KEYSPACE) as session:
+        with connected(self.settings.cassandra, "read", keyspace=self.settings.cassandra.keyspace) as session:
             deployment = ViewDeployment(self.settings, self._commands, session)
             self.outcome.violations += self.views.find_differences(deployment)
 
     def _check(self, reader: VersionReader) -> None:
         s, o = self.settings, self.outcome
         o.events = self.publisher.journal.events
-        for topic in self.declared.sources:
-            o.violations += checks.check_log(self.publisher.journal, topic, checks.read_topic(s.kafka, topic))
-        oracle = checks.run_oracles(s, self.catalog.engine.pipelines, s.worker.generation)
-        o.rows = sum(len(a.rows) for result in oracle.values() for a in result.values())
-        o.violations += checks.check_tables(s, self.catalog.engine.pipelines, oracle)
+        for name, table in self.catalog.tables.items():
+            log = checks.read_topic(s.kafka, table.topic)
+            o.violations += checks.check_log(self.publisher.journal, table.topic, log)
+            valid_values = set(map(self._writers[name].write, self.views.events[name]))
+            o.violations += checks.check_dead_letters(s.kafka, table.topic, log, valid_values)
         self._check_views()
         o.violations += reader.violations[:10]
         if reader.rounds == 0:
             self.add_violation(f"I3: no table could be read during the trial: {reader.errors[-1:]}")
-        o.violations += checks.check_ledger(s, self.catalog, oracle)
-        o.violations += checks.check_late_and_dead_letters(s, self.catalog.engine.pipelines, oracle)
-        o.violations += checks.check_rekeyed(s, self.catalog.engine.pipelines, oracle)
+        tables_of_events = [name for name, table in self.catalog.tables.items() if not table.primary_key]
+        o.violations += checks.check_ledger(
+            s, self.catalog, {name: len(self.views.events[name]) for name in tables_of_events}
+        )
         for r in self.groups.recoveries:
             if r.seconds is None:
                 self.add_violation(f"I6: {r.name} did not recover")

@@ -21,8 +21,6 @@ MACHINE_RUNS = "machine_runs"
 PING_MS = 10
 PINGS_PER_VISIT = 3
 PINGS_PER_BEAT = 5
-# The default of a day would not pass during a trial.
-IDLE_MS = 2 * MINUTE_MS
 GAP_MS = 2 * MINUTE_MS
 
 # Version 0.2 runs it too.
@@ -34,8 +32,7 @@ BEATS = Topic("{BEATS}", "fluvial.iot.SensorReading", key="sensor_id", identity=
 TOTALS = dict(events=Count(), total=Sum("value"))
 
 DECLARATION = Declaration((
-    Pipeline(PINGS, key="sensor_id", window=Tumbling(60_000), idle_timeout_ms={IDLE_MS}, early_ms=0, aggregates=TOTALS,
-             table="{VISIT_MINUTE}"),
+    Pipeline(PINGS, key="sensor_id", window=Tumbling(60_000), aggregates=TOTALS, table="{VISIT_MINUTE}"),
     Pipeline(BEATS, key="sensor_id", window=Session({GAP_MS}), aggregates=TOTALS, table="{MACHINE_RUNS}"),
 ))
 """
@@ -54,8 +51,7 @@ def expected_visit_tables(events: Mapping[str, Sequence[Event]]) -> dict[str, li
 class VisitProducer(AvroProducer):
     """Sends pings from ``next_ms`` on, at a rate that does not depend on the load of the machine.
 
-    All visits are in one partition, so that it has enough idle keys to forget them. No beat is late: the row of the session is to
-    come from its live state, and not from a repair.
+    All visits are in one partition, which so has many keys. The beats form one session that never ends.
     """
 
     def __init__(self, settings: Settings, catalog: Catalog, rng: random.Random, next_ms: int) -> None:

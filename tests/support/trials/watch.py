@@ -7,12 +7,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from cassandra.metadata import protect_name
+
 from fluvial.base.cassandra import close, connect
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.errors import FluvialError
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.declare.windows import Session
 from fluvial.settings import CassandraSettings, KafkaSettings
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from support.trials.views import GROWING_VIEWS
 
 POLL_SECONDS = 0.25
 
@@ -20,14 +22,13 @@ POLL_SECONDS = 0.25
 class VersionReader(threading.Thread):
     """Context manager that reads whole tables repeatedly at quorum. I3: no write timestamp decreases.
 
-    No row disappears, except for a session that has become part of another one. A worker that has yet to repair that can
-    write it again, with a greater timestamp.
+    No row of `GROWING_VIEWS` disappears. A deleted row of another view can only return with a greater timestamp.
     """
 
-    def __init__(self, cassandra: CassandraSettings, pipelines: Sequence[Pipeline]) -> None:
+    def __init__(self, cassandra: CassandraSettings, views: Sequence[PlannedView]) -> None:
         super().__init__(name="version-reader", daemon=True)
         self._cassandra = cassandra.model_copy(update={"read_consistency": "QUORUM", "request_timeout_seconds": 20.0})
-        self._pipelines = pipelines
+        self._views = views
         self._done = threading.Event()
         self.seen: dict[tuple[Any, ...], int] = {}
         self._deleted: dict[tuple[Any, ...], int] = {}
@@ -42,8 +43,8 @@ class VersionReader(threading.Thread):
             try:
                 if session is None:
                     session = connect(self._cassandra, "read", keyspace=self._cassandra.keyspace)
-                for pipeline in self._pipelines:
-                    self._read(session, pipeline)
+                for view in self._views:
+                    self._read(session, view)
                 self.rounds += 1
             except Exception as e:
                 self.errors.append(repr(e))
@@ -58,11 +59,11 @@ class VersionReader(threading.Thread):
         self._done.set()
         self.join(60)
 
-    def _read(self, session: Any, pipeline: Pipeline) -> None:
-        t = pipeline.table
-        key = (*t.partition_key, t.bucket, "window_start", *t.clustering)
-        query = f"SELECT {', '.join(key)}, writetime(generation) AS version FROM {t.name}"
-        found = {(t.name, *row[:-1]): row[-1] for row in session.execute(query)}
+    def _read(self, session: Any, view: PlannedView) -> None:
+        key = ", ".join(map(protect_name, (*view.layout.partition_key, *view.layout.clustering)))
+        # The last column of each view is never null.
+        query = f"SELECT {key}, writetime({protect_name(view.columns[-1].name)}) AS version FROM {view.name}"
+        found = {(view.name, *row[:-1]): row[-1] for row in session.execute(query)}
         for row, version in found.items():
             before = self.seen.get(row)
             if before is not None and version < before:
@@ -72,8 +73,8 @@ class VersionReader(threading.Thread):
             if version <= self._deleted.pop(row, -1):
                 self.violations.append(f"I3: {row} has returned")
             self.seen[row] = version
-        for row in [r for r in self.seen if r[0] == t.name and r not in found]:
-            if isinstance(pipeline.window, Session):
+        for row in [r for r in self.seen if r[0] == view.name and r not in found]:
+            if view.name not in GROWING_VIEWS:
                 self._deleted[row] = self.seen[row]
             else:
                 self.violations.append(f"I3: {row} disappeared")

@@ -9,11 +9,10 @@ from unittest import mock
 import pytest
 
 from fluvial.operations.audit.views.reference import ViewReference, compare_rows, list_rows
-from fluvial.pipelines.testing.memory import PipelineWorker
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 from fluvial.stream_apps.plan.views.database import open_database
-from fluvial.testing.memory import Deployment, EncodedEvent
+from fluvial.testing.memory import Deployment, EncodedEvent, MemoryWorker
 from support.all_tables import table_differences
 from support.settings import configured
 from support.trials import endurance, long_trial, plain_producer, rides, shop, visits
@@ -28,10 +27,11 @@ START_MS = 1_800_000_000_000
 def test_the_records_of_visits_and_rides_give_the_expected_tables(tmp_path, monkeypatch):
     (tmp_path / "visits.py").write_text(visits.DECLARATION)
     (tmp_path / "rides.sql").write_text(rides.TABLES + rides.VIEWS)
-    settings = configured(Settings(), worker={"declarations": f"{tmp_path}/visits.py,{tmp_path}/rides.sql"})
+    files = f"{tmp_path}/visits.py,{tmp_path}/rides.sql"
+    settings = configured(Settings(), worker={"declarations": files, "shipped": False})
     catalog = load_undeployed_catalog(settings)
-    deployment = Deployment(catalog, [p for p in catalog.engine.pipelines if p.source in (visits.PINGS, visits.BEATS)])
-    worker = PipelineWorker(deployment)
+    deployment = Deployment(catalog)
+    worker = MemoryWorker(deployment)
     client = mock.MagicMock()
     client.produce = lambda topic, value, key, on_delivery: worker.publish_records(
         topic, [EncodedEvent({}, key, value, 0)]
@@ -50,17 +50,17 @@ def test_the_records_of_visits_and_rides_give_the_expected_tables(tmp_path, monk
     for now_ms in range(START_MS, START_MS + 15_000, 100):
         for producer in producers:
             producer.advance(now_ms)
-    worker.publish_ticks(START_MS + plain_producer.CLOSING_MS)
     tables = worker.run().tables
 
     events = {topic: sent for producer in producers for topic, sent in producer.sent.items()}
     expected = visits.expected_visit_tables(events)
-    for pipeline in deployment.pipelines:
-        assert table_differences(pipeline, tables[pipeline.name], expected[pipeline.name]) == []
-    inputs = {name: table for view in catalog.views for name, table in view.tables.items()}
-    reference = ViewReference(open_database(1 << 28), inputs.values(), [view.declared for view in catalog.views])
+    for view in catalog.select_views(",".join(expected)):
+        assert table_differences(view, tables[view.name], expected[view.name]) == []
+    others = [view for view in catalog.views if view.name not in expected]
+    inputs = {name: table for view in others for name, table in view.tables.items()}
+    reference = ViewReference(open_database(1 << 28), inputs.values(), [view.declared for view in others])
     rides.fill_reference(reference, events)
-    for view in catalog.views:
+    for view in others:
         rows = [tuple(row.values()) for row in tables[view.name]]
         assert rows
         assert not compare_rows(list_rows(reference.compute(view.name)), rows)
@@ -73,9 +73,8 @@ def test_a_run_gives_every_verdict_and_keeps_its_samples_although_a_comparison_f
     monkeypatch.setattr(long_trial, "SAMPLE_SECONDS", 200.0)
     monkeypatch.setattr(long_trial, "FAULT_SECONDS", 120.0)
     monkeypatch.setattr(endurance, "expected_tables", mock.Mock(side_effect=KeyError("table")))
-    monkeypatch.setattr(
-        endurance.ceilings, "list_arrays", lambda _: [StateArray("machine_runs", "windows.events", 1, 20_000)]
-    )
+    monkeypatch.setattr(endurance.ceilings, "list_arrays", lambda _: [StateArray("city_riders", "input.0.0", 2 << 20)])
+    monkeypatch.setattr(endurance.ceilings, "count_copies", lambda _: endurance.ceilings.STORED_COPIES)
     producer = mock.Mock(sent={rides.RIDES: [], "iot.readings": []})
     for module, name in ((shop, "ShopServices"), (visits, "VisitProducer"), (rides, "RideProducer")):
         monkeypatch.setattr(module, name, mock.Mock(return_value=producer))
@@ -103,11 +102,11 @@ def test_a_run_gives_every_verdict_and_keeps_its_samples_although_a_comparison_f
     outcome = trial.run()
 
     assert [line for line in outcome.violations if not line.startswith("I7")] == [
-        "error in the comparison of pipelines: KeyError('table')",
+        "error in the comparison with independent SQL: KeyError('table')",
         "I8: a view differs",
     ]
     assert {
-        "I7: over its ceiling: machine_runs: 20,000 of at most 16,384 events",
+        "I7: over its ceiling: state of city_riders: 2.00 of at most 1.26 MB",
         "I7: over its ceiling: sink-1: 700 of at most 600 MB of memory",
         "I7: never measured: disk of a worker",
     } <= set(outcome.violations)
@@ -126,7 +125,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-@pytest.mark.parametrize(("failpoints", "violations"), [("worker.between-repair-and-settle=kill", 0), ("", 1)])
+@pytest.mark.parametrize(("failpoints", "violations"), [("worker.between-publish-and-ack=kill", 0), ("", 1)])
 def test_only_a_failpoint_may_kill_a_stopping_service(failpoints, violations, tmp_path):
     killed = []
     processes = Processes(tmp_path, killed.append)

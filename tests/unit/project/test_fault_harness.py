@@ -2,22 +2,22 @@
 
 import random
 from dataclasses import asdict
+from unittest import mock
 
 import pytest
 
-from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.transport.publisher import ProducerRecord
+from fluvial.settings import KafkaSettings
 from support.trials.checks import Message, check_log
-from support.trials.load import Chunk, Journal, Load, Shape
+from support.trials.load import Chunk, Journal, Shape
 from support.trials.report import ENDURANCE_ROW, SIMULATION_ROW, YEAR_ROW, Outcome, page, percentile
-
-READINGS = DatumWriter(load_schema("fluvial.iot.SensorReading"), 1)
-POSTS = DatumWriter(load_schema("fluvial.social.SocialPost"), 2)
+from support.trials.views import TrialViews
 
 
 def chunks(seed: int, shape: Shape | None = None) -> list[Chunk]:
-    load = Load(random.Random(seed), shape or Shape(events=500, seconds=2.0), 3, ("r", READINGS), ("p", POSTS))
-    return list(load.chunks())
+    views = TrialViews(random.Random(seed), shape or Shape(events=500, seconds=2.0), has_posts=True)
+    writer = mock.Mock(write=lambda event: repr(event).encode())
+    return views.build_chunks(KafkaSettings(), dict.fromkeys(("readings", "posts", "rides", "riders"), writer))
 
 
 def test_load_is_determined_by_its_seed() -> None:
@@ -27,11 +27,11 @@ def test_load_is_determined_by_its_seed() -> None:
     assert chunks(1) != chunks(2)
 
 
-def test_load_is_ordered_by_time_and_has_both_topics() -> None:
+def test_load_is_ordered_by_time_and_has_all_topics() -> None:
     found = chunks(3)
     assert [c.at for c in found] == sorted(c.at for c in found)
-    assert {c.topic for c in found} == {"r", "p"}
-    assert 400 < sum(len(c.records) for c in found) < 700
+    assert {c.topic for c in found} == {"readings", "posts", "rides", "riders"}
+    assert 700 < sum(len(c.records) for c in found) < 900
 
 
 SENT = [ProducerRecord(b"a", b"1"), ProducerRecord(b"b", b"2"), ProducerRecord(b"a", b"3"), ProducerRecord(b"a", b"4")]
