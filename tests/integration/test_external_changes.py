@@ -160,7 +160,6 @@ def test_windows_whose_records_the_source_has_lost_keep_their_rows(shop: Shop) -
     assert plan[shop.topic]["losses"][0].startswith(
         f"13 events that {shop.source.name} no longer has, until 2026-03-01T09:10"
     )
-    assert plan["hours"]["recomputed_from"].startswith("2026-03-01T10:00:00")
     shop.interrupt("apply.amid-new-copy")
     for options in (("--yes",), ("--yes", "--rebuild", "hours")):
         shop.run("apply", *options)

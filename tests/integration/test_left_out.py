@@ -1,4 +1,4 @@
-"""Views and pipelines keep their history while they are left out, and never continue over deleted records unasked."""
+"""Views keep their history while they are left out, and never continue over deleted records unasked."""
 
 import json
 from collections.abc import Iterator

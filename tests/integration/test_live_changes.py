@@ -5,7 +5,6 @@ import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import UTC, datetime
 
 import pyarrow as pa
 import pytest
@@ -32,13 +31,6 @@ AFTER = {
     "chosen": "SELECT id, shop, 1 AS n FROM sales WHERE pieces < 2",
     "added": "SELECT count(*) AS n FROM chosen",
 }
-EVENTS = "CREATE TABLE sales (shop VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'shop', time = 't');"
-PIPELINE = """
-from fluvial import Count, Declaration, Pipeline, Tumbling
-
-HOURS = Pipeline("sales", key="shop", window=Tumbling(3_600_000), aggregates={"n": Count()}, table="hours", early_ms=1000)
-DECLARATION = Declaration(HOURS)
-"""
 PATIENCE_SECONDS = 120
 
 
@@ -95,7 +87,7 @@ def test_views_change_under_traffic(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, write_sql(TABLE, BEFORE)) as views, views.commands.started("run"):
         with selling(views.settings) as sales:
             wait_until_advancing(views, list(BEFORE))
-            until(lambda: read_deployed(views.settings, ()).current("total", "total"), PATIENCE_SECONDS)
+            until(lambda: read_deployed(views.settings, ()).current("total"), PATIENCE_SECONDS)
 
             (tmp_path / "views.sql").write_text(write_sql(WIDER_TABLES, AFTER))
             interrupted = environment(views.settings, **{failpoints.VARIABLE: "apply.after-start=raise"})
@@ -115,29 +107,3 @@ def test_views_change_under_traffic(cluster_settings, tmp_path):
         assert [state for _, state in read_alerts(views)] == ["firing"] * 3 + ["resolved"] * 2
         assert count_starts(views) == 1
         assert "dead-letter" not in read_logs(views)
-
-
-def test_the_only_view_is_dropped_and_added_beside_a_pipeline(cluster_settings, tmp_path):
-    def sell_until(count):
-        views.publish("sales", [{"shop": shop, "t": datetime.now(UTC)} for shop in "abcd"])
-        until(lambda: read_count("total") == read_count("hours") == count, PATIENCE_SECONDS)
-
-    def read_count(table):
-        return sum(row.n for row in views.session.execute(f"SELECT n FROM {table}"))
-
-    (tmp_path / "hours.py").write_text(PIPELINE)
-    with_view = write_sql(EVENTS, {"total": BEFORE["total"]})
-    with (
-        deployed_views(cluster_settings, tmp_path, with_view, str(tmp_path / "hours.py")) as views,
-        views.commands.started("run"),
-        views.commands.started("worker"),
-    ):
-        sell_until(4)
-        until(
-            lambda: count_starts(views) == 2 and len(read_deployed(views.settings, ()).manifests) == 6, PATIENCE_SECONDS
-        )
-        for sql in (EVENTS, with_view):
-            (tmp_path / "views.sql").write_text(sql)
-            views.commands.run("apply", "--yes", "--drop-removed")
-        sell_until(8)
-        assert count_starts(views) == 2

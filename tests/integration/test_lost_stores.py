@@ -13,12 +13,10 @@ from confluent_kafka.admin import NewPartitions
 from fastavro import parse_schema, schemaless_reader
 
 from fluvial.base.cassandra import connected
-from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.base.transport.admin import admin_client
 from fluvial.base.transport.erased import store_erased
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.provision.tables import statements
 from fluvial.deployment.stores import losses, watch
 from fluvial.deployment.stores.losses import StoreLostError, find_losses
 from fluvial.deployment.stores.sink_progress import read_sink_progress, write_sink_progress
@@ -43,10 +41,9 @@ def readings(first: int, end: int) -> list[ProducerRecord]:
 
 @pytest.fixture
 def deployed(cluster_settings: Settings, tmp_path: Path) -> Iterator[Deployment]:
-    """Provide a pipeline whose sink has written 30 rows."""
+    """Provide a view whose sink has written 30 rows."""
     with deployment(cluster_settings, tmp_path) as both:
         one = replace(both, settings=configured(both.settings, worker={"pipelines": both.minute.name}))
-        one.execute(*statements((SCHEMA_DIR / "010_store_marks.cql").read_text()))
         one.publish(readings(0, 30))
         one.run()
         yield one

@@ -55,11 +55,11 @@ SHOP = Path(__file__).parents[2] / "examples" / "shop"
 PREFIX = "team-a."
 READINGS = f"{PREFIX}iot.readings"
 RULES = """
-from pathlib import Path
-from fluvial.pipelines.declare.alert_rules import AlertRule, Threshold
-from fluvial.stream_apps.declare.declaration import Declaration
+CREATE MATERIALIZED VIEW minutes WITH (key = 'sensor_id, metric', time = 'window_start') AS
+SELECT sensor_id, metric, window_start, count(*) AS count, avg(value) AS mean
+FROM tumble(iot_readings, event_time, INTERVAL 1 MINUTE) GROUP BY ALL;
 
-DECLARATION = Declaration((), Path(__file__).parent, alerts=(AlertRule("hot", "sensor_minute", Threshold(above=90.0), "mean"),))
+CREATE MATERIALIZED VIEW hot WITH (alert = true) AS SELECT DISTINCT sensor_id FROM minutes WHERE mean > 90;
 """
 VIEWS = """
 CREATE TABLE visits (person VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, room VARCHAR NOT NULL)
@@ -84,9 +84,9 @@ class Secured:
     def __init__(self, cluster: LocalCluster, folder: Path) -> None:
         self.cluster = cluster
         self.folder = folder
-        (folder / "rules.py").write_text(RULES)
+        (folder / "rules.sql").write_text(RULES)
         self._environment = {k: v for k, v in os.environ.items() if not k.startswith("FLUVIAL_")} | {
-            "FLUVIAL_WORKER__DECLARATIONS": str(folder / "rules.py"), "FLUVIAL_WORKER__CHECKPOINT_SECONDS": "0.5",
+            "FLUVIAL_WORKER__DECLARATIONS": str(folder / "rules.sql"), "FLUVIAL_WORKER__CHECKPOINT_SECONDS": "0.5",
             "FLUVIAL_KAFKA__ID_PREFIX": PREFIX, "FLUVIAL_KAFKA__TOPIC_PREFIX": PREFIX,
         }  # fmt: skip
         self.administrator = Commands(self._environment | {"FLUVIAL_CLUSTER_DIR": str(cluster.directory)}, folder)
@@ -172,7 +172,6 @@ def test_services_need_no_other_permissions(secured: Secured) -> None:
             csv.writer(f).writerows([("sensor_id", "metric", "event_time", "value"), *readings])
         secured.commands("import").run("import", "iot.readings", "readings.csv")
         asyncio.run(publish_invalid_record(secured.settings("gateway")))
-        # The second event closes the window of the first.
         times = [int((start + seconds) * 1000) for seconds in (6000, 6200)]
         events = [{"sensor_id": "from-gateway", "metric": "t", "event_time": t, "value": 1.0} for t in times]
 
@@ -183,12 +182,10 @@ def test_services_need_no_other_permissions(secured: Secured) -> None:
                 return False
 
         wait_for(accepted, "the gateway accepts events")
-        # Before its ticks, the events are not late.
-        services.append(running.enter_context(secured.commands("ticker").started("ticker")))
 
         def sensors() -> str:
             try:
-                return httpx.get(f"{api}/v1/series?table=sensor_minute", timeout=60).text
+                return httpx.get(f"{api}/v1/series?table=minutes", timeout=60).text
             except httpx.TransportError:
                 return ""
 
@@ -203,51 +200,31 @@ def test_services_need_no_other_permissions(secured: Secured) -> None:
 
         def checkpointed_events() -> int:
             ledger = read_ledger(audit, load_catalog(audit))
-            return sum(line.aggregated for line in ledger if line.pipeline == "sensor_minute")
+            return sum(line.aggregated for line in ledger if line.pipeline == "table:iot_readings")
 
         wait_for(lambda: checkpointed_events() >= len(readings) + len(events), "the checkpoints cover all events")
-        secured.commands("audit").run("audit", "sensor_minute", "--recompute", "--sample", "2")
+        secured.commands("audit").run("audit", "minutes", "--recompute")
         discarded = secured.commands("dead-letters").run(
             "dead-letters", "discard", "iot.readings", "--reason", "not Avro", "--yes"
         )
         assert discarded.out.startswith("1 dead letter")
-        secured.commands("replay").run("replay", "sensor_minute", "--from", "-1h", "--into", "checked")
-
-
-@pytest.mark.trial
-def test_services_follow_a_rebuild_with_their_permissions(secured: Secured) -> None:
-    start = int(time.time()) // 3600 * 3600 - 7200
-    with (secured.folder / "late.csv").open("w") as f:
-        readings = [("late", "t", start + seconds, 99) for seconds in (0, 600, 30)]
-        csv.writer(f).writerows([("sensor_id", "metric", "event_time", "value"), *readings])
-    secured.commands("import").run("import", "iot.readings", "late.csv")
-    administrator = secured.administrator
-
-    def first_row() -> list[str]:
-        query = ("query", "sensor_minute", "late", "t", "--from", "-1d", "--columns", "count,generation")
-        return administrator.run(*query, "--format", "csv").out.strip().split(",")[-2:]
-
-    with secured.commands("worker").started("worker") as worker, secured.commands("sink").started("sink") as sink:
-        until(lambda: first_row() == ["2", "0"], 600)
-        output = administrator.run("apply", "--rebuild", "sensor_minute")
-        # The replay of another test uses a generation too.
-        (generation,) = re.findall(r"rebuild sensor_minute \(generation ([12])\)", output.out)
-        assert "the workers have caught up" in output.err
-        assert (first_row(), worker.poll(), sink.poll()) == (["2", generation], None, None)
-    assert "No changes" in administrator.run("plan").out
 
 
 def test_other_permissions_are_denied(secured: Secured) -> None:
-    ticker = secured.settings("ticker", "certificate").kafka
-    admin = AdminClient(librdkafka_config(ticker))
-    visible_topics = {READINGS, f"{PREFIX}social.posts", f"{PREFIX}fluvial-worker.deployment"}
+    notifier = secured.settings("notifier", "certificate").kafka
+    admin = AdminClient(librdkafka_config(notifier))
+    visible_topics = {
+        f"{PREFIX}fluvial.alerts",
+        f"{PREFIX}fluvial.alerts.dead-letter",
+        f"{PREFIX}fluvial-worker.deployment",
+    }
     assert set(admin.list_topics(timeout=30).topics) == visible_topics
-    other = f"{PREFIX}fluvial.sensor_hour"
+    other = f"{PREFIX}fluvial.minutes"
     with pytest.raises(ProvisioningError, match=f"lacks the permission Describe for topic {other}"):
-        partition_counts(ticker, {other})
+        partition_counts(notifier, {other})
     group = f"{PREFIX}fluvial-worker"
     with pytest.raises(KafkaRequestError, match="authorization failed"):
-        KafkaAdmin.connect(ticker).describe_group(group)
+        KafkaAdmin.connect(notifier).describe_group(group)
     assert KafkaAdmin.connect(secured.settings("status", "token").kafka).describe_group(group).state
 
 

@@ -10,6 +10,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.schema_registry import SchemaRegistryClient
 
+from fluvial import Pipeline, Topic, Tumbling
 from fluvial.base.cassandra import connected
 from fluvial.base.formats.avro.schema import UnknownSchemaError
 from fluvial.base.formats.durations import MINUTE_MS
@@ -20,8 +21,6 @@ from fluvial.deployment.provision import Finding, ProvisioningReport
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.errors import SchemaError
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.declare.windows import Tumbling
 from fluvial.settings import RegistrySettings, Settings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.tables import Table
@@ -41,13 +40,6 @@ ORDER = {
         {"name": "total", "type": "double"},
     ],
 }
-TABLE = """
-CREATE TABLE IF NOT EXISTS {name} (
-    shop text, day date, window_start timestamp, window_end timestamp, count bigint, sum double, duplicates bigint,
-    final boolean, generation int, source_partition int, source_offset bigint,
-    PRIMARY KEY ((shop, day), window_start)
-) WITH CLUSTERING ORDER BY (window_start DESC);
-"""
 
 
 @dataclass
@@ -67,10 +59,9 @@ class Deployment:
         return f"{self.name}_minute"
 
     def init(self, partitions: int = 2) -> ProvisioningReport:
-        """Provision one pipeline."""
+        """Provision one view over a declared topic."""
         pipeline = Pipeline(
-            source=self.topic,
-            event="shop.Order",
+            source=Topic(self.topic, "shop.Order", "shop"),
             key=("shop",),
             window=Tumbling(MINUTE_MS),
             aggregates=("count", "sum"),
@@ -81,9 +72,6 @@ class Deployment:
         catalog = Catalog([Declaration((pipeline,), self.directory)])
         return provision(kafka, self.settings.registry, self.settings.cassandra, self.name, catalog)
 
-    def write_migration(self, cql: str) -> None:
-        (self.directory / "001_orders.cql").write_text(cql.format(name=self.table))
-
 
 @pytest.fixture
 def deployment(cluster_settings: Settings, tmp_path: Path) -> Iterator[Deployment]:
@@ -92,7 +80,6 @@ def deployment(cluster_settings: Settings, tmp_path: Path) -> Iterator[Deploymen
     deployment = Deployment(cluster_settings.model_copy(update={"cassandra": cassandra}), name, tmp_path / name)
     deployment.directory.mkdir()
     (deployment.directory / "shop.Order.avsc").write_text(json.dumps(ORDER))
-    deployment.write_migration(TABLE)
     yield deployment
     admin = AdminClient(librdkafka_config(cluster_settings.kafka))
     topics = [t for t in admin.list_topics(timeout=30).topics if name in t]
@@ -108,24 +95,31 @@ def differing(report: ProvisioningReport) -> dict[str, Finding]:
 def test_second_run_finds_no_differences(deployment: Deployment) -> None:
     first, second = deployment.init(), deployment.init()
     assert first.ok
-    assert {f.kind for f in first.findings if f.state == "created"} == {"topic", "subject", "keyspace", "migration"}
+    assert {f.kind for f in first.findings if f.state == "created"} == {
+        "topic",
+        "subject",
+        "keyspace",
+        "migration",
+        "table",
+    }
     assert [(f.kind, f.name, f.state) for f in second.findings] == [
         (f.kind, f.name, "verified") for f in first.findings
     ]
     topics = {f.name for f in first.findings if f.kind == "topic"}
     result = f"fluvial.{deployment.table}"
     assert topics == {
-        *(deployment.topic, f"{deployment.topic}.late", f"{deployment.topic}.dead-letter"),
+        *(deployment.topic, f"{deployment.topic}.dead-letter"),
         *(result, f"{result}.dead-letter", f"{deployment.name}.checkpoints", HANDLED_DEAD_LETTERS_TOPIC, ERASED_TOPIC),
-        f"{deployment.name}.deployment",
+        *(f"{deployment.name}.deployment", f"{deployment.name}.checkpoints.segments"),
     }
 
 
 def test_different_topic_settings_are_reported_but_not_changed(deployment: Deployment) -> None:
     deployment.init()
-    change_topic_setting(deployment.settings.kafka, deployment.topic, "retention.ms", "1000")
+    result = f"fluvial.{deployment.table}"
+    change_topic_setting(deployment.settings.kafka, result, "retention.ms", "1000")
     for _ in range(2):
-        found = differing(deployment.init(partitions=3))[deployment.topic].differences
+        found = differing(deployment.init(partitions=3))[result].differences
         assert [(d.setting, d.found, d.declared) for d in found] == [
             ("partitions", "2", "3"),
             ("retention.ms", "1000", str(168 * 3_600_000)),
@@ -133,43 +127,30 @@ def test_different_topic_settings_are_reported_but_not_changed(deployment: Deplo
         assert all(d.hint for d in found)
 
 
-def test_changed_migration_is_rejected(deployment: Deployment) -> None:
-    deployment.init()
-    deployment.write_migration(TABLE + "ALTER TABLE {name} ADD discount double;")
-    name = f"{deployment.name}/001_orders.cql"
-    assert differing(deployment.init())[name].differences[0].setting == "checksum"
-    deployment.write_migration("-- only a remark\n" + TABLE)
-    assert deployment.init().ok
-
-
 def test_table_with_other_columns_or_keys_is_reported(deployment: Deployment) -> None:
-    deployment.write_migration(
-        TABLE.replace("sum double, ", "").replace("(shop, day)", "(shop)").replace("count bigint", "count int")
-    )
-    report = differing(deployment.init())[deployment.table].differences
-    assert [(d.setting, d.found, d.declared) for d in report] == [
-        ("column count", "int", "bigint"),
-        ("column sum", "missing", "double"),
-        ("partition key", "shop", "shop, day"),
-    ]
+    deployment.init()
+    table = f"{deployment.name}.{deployment.table}"
+    with connected(deployment.settings.cassandra, "write") as session:
+        session.execute(f"DROP TABLE {table}", timeout=60)
+        session.execute(f"CREATE TABLE {table} (shop text PRIMARY KEY, count int)", timeout=60)
+    report = {(d.setting, d.found, d.declared) for d in differing(deployment.init())[deployment.table].differences}
+    assert report >= {("column count", "int", "bigint"), ("column sum", "missing", "double")}
+    assert ("partition key", "shop") in {difference[:2] for difference in report}
 
 
 def test_dropped_table_is_created_again(deployment: Deployment) -> None:
     deployment.init()
     with connected(deployment.settings.cassandra, "write") as session:
         session.execute(f"DROP TABLE {deployment.name}.{deployment.table}", timeout=60)
+        session.execute(f"DROP TABLE {deployment.name}.alerts", timeout=60)
+        # Earlier releases had this file.
+        session.execute(
+            f"INSERT INTO {deployment.name}.schema_migrations (scope, name) VALUES ('fluvial', '003_replays.cql')"
+        )
     again = deployment.init()
     assert again.ok
-    assert [f.name for f in again.findings if f.state == "created"] == [f"{deployment.name}/001_orders.cql"]
+    assert [f.name for f in again.findings if f.state == "created"] == ["fluvial/005_alerts.cql", deployment.table]
     assert all(f.state == "verified" for f in deployment.init().findings)
-
-
-def test_table_without_cql_is_created_from_its_declaration(deployment: Deployment) -> None:
-    (deployment.directory / "001_orders.cql").unlink()
-    first, second = deployment.init(), deployment.init()
-    assert [f.name for f in first.findings if f.kind == "table" and f.state == "created"] == [deployment.table]
-    assert second.ok
-    assert all(f.state == "verified" for f in second.findings)
 
 
 def test_different_replication_of_the_keyspace_is_reported(deployment: Deployment) -> None:

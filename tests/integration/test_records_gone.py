@@ -14,18 +14,23 @@ from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.gaps import AcceptedGaps, MissingOffsetsError
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.changes.deployed import delete_checkpoints
 from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.errors import CheckpointError
-from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.services.together import run_until_caught_up
 from fluvial.services.worker import build_worker
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
-from fluvial.sinks.tables import result_target
 from support.commands import Commands, environment
 from support.deployment import Deployment, deployment, isolated_pipeline, reading, sample_records
 from support.metrics_port import Scrape, free_port, get, scrape
-from support.running_sink import encoded, minute_columns, publish, running_sink, shipped_tables
+from support.running_sink import (
+    MINUTE_TARGET,
+    SENSOR_MINUTE,
+    encoded,
+    minute_columns,
+    publish,
+    running_sink,
+    shipped_tables,
+)
 from support.transport import committed, eventually, fresh_topic, group_id, running
 from support.waiting import until
 
@@ -132,7 +137,7 @@ def test_added_partitions_require_a_higher_generation(kafka: KafkaSettings, tmp_
 async def test_sink_reports_deleted_records_and_skips_them_if_configured(
     kafka: KafkaSettings, cassandra: CassandraSettings
 ) -> None:
-    declared, target = SENSOR_MINUTE.result_topic, result_target(SENSOR_MINUTE.table)
+    declared, target = SENSOR_MINUTE.result_topic, MINUTE_TARGET
     rows = encoded(declared, minute_columns([("s", START + i * MINUTE_MS, 1.0, 0, i) for i in range(30)]))
     group = group_id()
     with shipped_tables(cassandra) as keyspace, fresh_topic(kafka) as topic:
@@ -168,7 +173,7 @@ def test_bounded_run_skips_configured_gaps_and_serves_metrics(cluster_settings: 
             signal.raise_signal(signal.SIGINT)
 
     with deployment(cluster_settings, tmp_path) as d:
-        settings, topic = d.settings.model_copy(update={"watch": watch}), d.minute.source
+        settings, topic = d.settings.model_copy(update={"watch": watch}), d.topic
         d.publish(sample_records())
         assert not asyncio.run(run_until_caught_up(d.settings, d.catalog, interrupt))
         d.publish(sample_records())
@@ -188,7 +193,7 @@ def test_bounded_run_skips_configured_gaps_and_serves_metrics(cluster_settings: 
 async def test_new_sink_stops_at_deleted_rows_and_detects_later_gaps(
     kafka: KafkaSettings, cassandra: CassandraSettings
 ) -> None:
-    declared, target = SENSOR_MINUTE.result_topic, result_target(SENSOR_MINUTE.table)
+    declared, target = SENSOR_MINUTE.result_topic, MINUTE_TARGET
     rows = encoded(declared, minute_columns([("s", START + i * MINUTE_MS, 1.0, 0, i) for i in range(30)]))
     group = group_id()
     with shipped_tables(cassandra) as keyspace, fresh_topic(kafka, partitions=2) as topic:
@@ -206,21 +211,3 @@ async def test_new_sink_stops_at_deleted_rows_and_detects_later_gaps(
         with pytest.raises(MissingOffsetsError, match=r"\[1\] from offset 0: .* 4 offsets were deleted"):
             async with running_sink(kafka, keyspace, topic, declared, target, group=group) as sink:
                 await eventually(lambda: sink.sink.app.failure is not None)
-
-
-@pytest.mark.extended
-def test_only_a_new_pipeline_starts_with_a_shortened_log(kafka: KafkaSettings, tmp_path: Path) -> None:
-    with isolated_pipeline(kafka, tmp_path) as isolated:
-        isolated.publish(readings(0, 30))
-        delete_before(kafka, isolated.topic, 10)
-        line = isolated.process()
-        assert (line.records, line.skipped) == (20, 0)
-
-        delete_checkpoints(isolated.settings, [isolated.topic])
-        isolated.publish(readings(30, 10))
-        assert isolated.process().records == 30
-
-        delete_checkpoints(isolated.settings, [isolated.topic])
-        delete_before(kafka, isolated.topic, 20)
-        error = commands(isolated, tmp_path).run("worker", code=1).err
-        assert f"{isolated.minute.name} cannot continue: cannot read {isolated.topic}[0] from offset 10" in error

@@ -70,35 +70,3 @@ def test_alerts_of_a_removed_view_resolve(cluster_settings, tmp_path):
         expected |= {("dripping", tank): ["firing"] for tank in ("old", "new")}
         with commands.started("alerts", "notify", "--url", url):
             until(lambda: {key: [*posts.values()] for key, posts in states.copy().items()} == expected, 120)
-
-
-PIPELINES = """
-from fluvial import AlertRule, Count, Declaration, Pipeline, Threshold, Tumbling
-from fluvial.pipelines.shipped import SENSOR_MINUTE
-
-MINUTES = Pipeline(
-    source=SENSOR_MINUTE.source, key="sensor_id", window=Tumbling(60_000), aggregates={{"n": Count()}}, table="minutes"
-)
-DECLARATION = Declaration((MINUTES,), alerts=({}))
-"""
-BUSY = 'AlertRule("busy", "minutes", Threshold(above=0), column="n"),'
-
-
-@pytest.mark.extended
-def test_alerts_of_a_removed_rule_resolve_until_it_returns(cluster_settings, tmp_path):
-    path = tmp_path / "pipelines.py"
-    path.write_text(PIPELINES.format(BUSY))
-    with deployed_views(cluster_settings, tmp_path, TABLE, str(path)) as views:
-        commands = views.commands
-        readings = [f"s,t,1,2026-03-01T10:{minute}0:00Z" for minute in range(3)]
-        (tmp_path / "readings.csv").write_text("\n".join(["sensor_id,metric,value,event_time", *readings]))
-        commands.run("import", views.settings.kafka.topic("iot.readings"), "readings.csv", "--wait")
-        assert list_alerts(commands) == [("busy", "s", "firing")]
-
-        path.write_text(PIPELINES.format(""))
-        assert "resolve its firing alerts (1)" in commands.run("apply").out
-        assert list_alerts(commands, "--from", "2026-03-01") == [("busy", "s", "resolved")]
-
-        path.write_text(PIPELINES.format(BUSY))
-        commands.run("apply")
-        assert list_alerts(commands) == [("busy", "s", "firing")]

@@ -1,7 +1,6 @@
 """`fluvial apply` changes the number of tasks, on real servers."""
 
 import random
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -21,16 +20,6 @@ CREATE TABLE orders (customer VARCHAR NOT NULL, amount INTEGER NOT NULL) WITH (k
 CREATE MATERIALIZED VIEW spent AS SELECT customer, sum(amount)::BIGINT AS total FROM orders GROUP BY customer;
 CREATE MATERIALIZED VIEW sales AS
 SELECT city, sum(total)::BIGINT AS total FROM spent JOIN customers USING (customer) GROUP BY city;
-"""
-VISITS = """
-CREATE TABLE visits (shop VARCHAR NOT NULL, entered TIMESTAMPTZ NOT NULL) WITH (key = 'shop', time = 'entered');
-CREATE MATERIALIZED VIEW busy AS SELECT shop, count(*) AS n FROM visits GROUP BY shop;
-"""
-PIPELINE = """
-from fluvial import Count, Declaration, Pipeline, Tumbling
-
-HOURS = Pipeline("visits", key="shop", window=Tumbling(3_600_000), aggregates={"n": Count()}, table="hours", early_ms=1000)
-DECLARATION = Declaration(HOURS)
 """
 
 
@@ -111,22 +100,3 @@ def test_added_partitions_move_the_state(cluster_settings: Settings, tmp_path: P
         assert "copy their state into 3 tasks" in output
         assert {read_deployment(views.settings).generation(view.name) for view in views.catalog.views} == {0}
         assert views.differences() == {}
-
-
-def test_a_pipeline_stays_in_the_topic_of_a_resized_table(cluster_settings: Settings, tmp_path: Path) -> None:
-    """No worker runs between the commands, and none has run before the resize."""
-    (tmp_path / "hours.py").write_text(PIPELINE)
-    now = datetime.now(UTC)
-    visits = [{"shop": f"s{number % 5}", "entered": now} for number in range(20)]
-    with deployed_views(cluster_settings, tmp_path, VISITS, str(tmp_path / "hours.py")) as views:
-        views.publish("visits", visits)
-        set_parallelism(views, 3)
-
-        views.commands.run("apply")
-        views.publish("visits", visits)
-        views.catch_up()
-
-        assert read_deployment(views.settings).division.tasks == 3
-        assert views.differences() == {}
-        assert list(map(tuple, views.session.execute("SELECT n FROM hours"))) == [(8,)] * 5
-        assert "No changes" in views.commands.run("plan").out

@@ -15,7 +15,7 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.admin import KafkaAdmin, existing_topics
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.changes.deployed import delete_checkpoints, read_deployed
-from fluvial.deployment.monitoring.pipeline import PipelineObserver
+from fluvial.deployment.monitoring.observer import DeploymentObserver
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.stream_apps.plan.loading import load_catalog
@@ -148,7 +148,6 @@ def test_a_changed_view_is_rebuilt_erased_and_audited(shop):
     shop.run("erase", "--key", "buyer=adelheid", "--yes")
     assert shop.rows("items") == [("tea", 4, ["b"])]
     assert "1 rows of views are equal" in shop.run("audit", "--recompute")
-    assert "fluvial apply --rebuild items" in shop.run("replay", "items", "--from", "2024-01-01", code=1)
 
 
 @pytest.mark.extended
@@ -245,7 +244,7 @@ def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(clu
         views.expire([shop.topic("sales"), own_topic, view.shuffle_topic])
         assert "6 rows of views are equal" in shop.run("audit", "--recompute")
         assert own_topic in shop.run("erase", "--key", "buyer=d", "--yes")
-        with closing(PipelineObserver(settings, views.catalog)) as observer:
+        with closing(DeploymentObserver(settings, views.catalog)) as observer:
 
             def is_fresh_with(topic):
                 status = observer.observe()
@@ -489,23 +488,6 @@ def test_an_audit_finds_planted_errors_and_says_when_it_cannot_decide(shop):
 
     shop.sell([("b", "tea", 16)])
     assert "workers have not caught up" in shop.run("audit", "items", "--recompute", "--format", "json", code=2)
-
-
-@pytest.mark.extended
-def test_the_audit_of_a_pipeline_ignores_the_marks_of_views(cluster_settings, tmp_path):
-    (tmp_path / "hours.py").write_text(
-        "from datetime import timedelta\nfrom fluvial import *\n"
-        'HOURS = Pipeline(source="sales", key="buyer", window=Tumbling(timedelta(hours=1)), '
-        'aggregates={"n": Count()}, table="hours")\n'
-        "DECLARATION = Declaration((HOURS,))"
-    )
-    with deployed_views(
-        cluster_settings, tmp_path, sql_of(items=ITEMS), str(tmp_path / "hours.py"), partitions=DEFAULT_PARTITIONS
-    ) as views:
-        shop = Shop(views)
-        shop.sell(SALES)
-        shop.run("erase", "--key", "buyer=adelheid", "--yes")
-        assert "all equal; 2 rows of views are equal" in shop.run("audit", "--recompute")
 
 
 @pytest.mark.trial

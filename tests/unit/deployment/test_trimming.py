@@ -155,16 +155,16 @@ def test_all_records_stay_during_a_rebuild(brokers, group):
 
 
 @pytest.mark.parametrize(("group", "expected"), [(WORKERS, 0), ("other-workers", 70)])
-def test_checkpoint_of_pipelines_is_not_one_of_the_own_table(brokers, group, expected):
+def test_a_checkpoint_without_the_own_table_releases_nothing(brokers, group, expected):
     brokers.commits[group] = {PLACE: 100}
     brokers.checkpoints[group] = [checkpoints_at({"minutes": 70})]
     assert brokers.trim() == expected
 
 
-@pytest.mark.parametrize(("pipeline", "expected"), [({"minutes": 20}, 20), ({"minutes": 70}, 60), ({"removed": 5}, 60)])
-def test_routed_topic_keeps_what_its_pipelines_have_not_read(brokers, pipeline, expected):
+@pytest.mark.parametrize(("offsets", "expected"), [({"minutes": 20}, 20), ({"minutes": 70}, 60), ({"removed": 5}, 60)])
+def test_routed_topic_keeps_what_an_earlier_release_has_not_read(brokers, offsets, expected):
     brokers.division = Division(1, 1)
-    brokers.checkpoints[WORKERS] = [*tasks_at(1, [60]), checkpoints_at(pipeline)]
+    brokers.checkpoints[WORKERS] = [*tasks_at(1, [60]), checkpoints_at(offsets)]
     assert brokers.trim() == expected
 
 

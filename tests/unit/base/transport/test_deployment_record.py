@@ -5,12 +5,15 @@ import json
 import pytest
 
 from fluvial.base.transport.deployment import (
-    PipelineRebuild,
+    DeploymentRecord,
+    LegacyRebuild,
+    Rebuild,
     TableRebuild,
     ViewRebuild,
     decode_deployment,
     encode_deployment,
 )
+from fluvial.errors import TransportError
 
 COMMON = {
     "digest": "d",
@@ -42,11 +45,12 @@ EDIT = {"end_offsets": [2], "columns": {}, "checks": {"n > 0": ["n"]}}
         (
             "p",
             LEFT | {"right": RIGHT, "horizon": HORIZON, "deletes_from": 0, "rules": {"r": "e"}},
-            PipelineRebuild,
-            "ab",
+            LegacyRebuild,
+            "",
             1,
         ),
-        ("p", {"keeps_below": 2, "lost_log": HORIZON, "combines_partitions": True}, PipelineRebuild, "", 1),
+        ("p", {"keeps_below": 2, "lost_log": HORIZON, "combines_partitions": True}, LegacyRebuild, "", 1),
+        ("v", {"status": "removed"}, Rebuild, "", 1),
         ("v", {"tables": [LEFT, RIGHT], "archive": "/archive"}, ViewRebuild, "ab", 1),
         ("v", {"tables": [LEFT | {"seed": 9}], "frozen_rows": {"column": "t", "before_ms": 8}}, ViewRebuild, "a", 2),
         ("v", {"status": "removed", "has_restored_rows": True, "snapshot": "present"}, ViewRebuild, "", 3),
@@ -65,3 +69,18 @@ def test_rebuild_is_stored_as_it_was_read(name, attributes, kind, topics, versio
     assert [one.topic for one in deployment.rebuilds[name].inputs] == list(topics)
     stored = json.loads(encode_deployment(deployment))
     assert (stored["rebuilds"], stored["format"]) == (rebuilds, version)
+
+
+def test_the_record_adds_the_workers_generation_and_refuses_a_newer_format():
+    rebuilds = {"fine": ViewRebuild("d", 1, snapshot="present")}
+    stored = encode_deployment(DeploymentRecord(2, rebuilds, 2, 8))
+    deployment = decode_deployment(stored, 4)
+    assert deployment == DeploymentRecord(4, rebuilds, 2, 8)
+    assert (deployment.generation("fine"), deployment.generation("other")) == (5, 4)
+    with pytest.raises(TransportError, match="format 99"):
+        decode_deployment(json.dumps(json.loads(stored) | {"format": 99}).encode(), 0)
+
+
+def test_a_rebuild_that_was_reading_an_archive_is_still_waiting():
+    stored = {"rebuilds": {"p": COMMON | LEFT | {"status": "archive"}}, "recorded_generation": 0, "revision": 1}
+    assert decode_deployment(json.dumps(stored).encode(), 0).rebuilds["p"].is_waiting

@@ -9,8 +9,6 @@ from fluvial.base.transport.deployment import Rebuild
 from fluvial.deployment.changes import UnfinishedError, progress
 from fluvial.deployment.changes.progress import RebuildProgress
 from fluvial.operations.running import waiting
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.rebuild.steps import RebuildUnit
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.worker.usage import USAGE, PartitionUsage, Usage, ViewMeter
@@ -25,8 +23,8 @@ def test_rebuild_waits_until_each_partition_has_published_its_dirty_rows_once(mo
     monkeypatch.setattr(progress, "read_logs", lambda settings, topics: dict.fromkeys(topics, log))
     monkeypatch.setattr(progress, "CheckpointFollower", Mock())
     monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
-    pipeline = Mock(PlannedPipeline, copy_topics=(), stream_join=None, source="iot.readings")
-    step = RebuildUnit("sensor_latest", pipeline, (), "iot.readings")
+    step = Mock(PlannedView, tables={}, route=["iot.readings"])
+    step.name = "sensor_latest"
     rebuild = RebuildProgress(Settings(), Mock(rebuilds={step.name: Rebuild("", 1)}), [step])
 
     def poll(*holds_rows):

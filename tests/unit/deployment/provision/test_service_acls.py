@@ -1,13 +1,12 @@
 """Missing permissions are named, and a resize is refused if the ACLs would keep the workers from their new topics."""
 
-from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AclBinding
 
-from fluvial import Declaration, Topic
+from fluvial import Declaration, Pipeline, Topic, Tumbling
 from fluvial.base.formats.division import Division
 from fluvial.deployment.provision.rights import list_bindings, service_rights
 from fluvial.deployment.provision.service_acls import require_worker_permissions
@@ -15,7 +14,6 @@ from fluvial.errors import PipelineError, ProvisioningError
 from fluvial.operations.doctor.kafka import check_permissions
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_catalog
 
 FORMER = [
     "group fluvial-worker literal User:w * read allow",
@@ -59,9 +57,8 @@ def test_the_missing_permission_is_named(lines: list[str], missing: str) -> None
 def test_names_of_task_topics_cannot_be_declared() -> None:
     def plan(name: str) -> Catalog:
         topic = Topic(name, "fluvial.iot.SensorReading", key="sensor_id")
-        return Catalog([Declaration((replace(pipeline, source=topic),))])
+        return Catalog([Declaration((Pipeline(topic, key="sensor_id", window=Tumbling(60_000), table="minutes"),))])
 
-    pipeline = load_catalog(Settings()).declarations[0].pipelines[0]
     assert "sales.tasks.1" in plan("sales.tasks.1").event_topics
     with pytest.raises(PipelineError, match="reserved for the task topics"):
         plan("sales.fluvial-tasks.1")

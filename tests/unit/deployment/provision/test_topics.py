@@ -10,7 +10,6 @@ from confluent_kafka import KafkaError, KafkaException
 from fluvial import Declaration
 from fluvial.deployment.provision.topics import TopicSpec, ensure_topics, topic_specs
 from fluvial.errors import ProvisioningError
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.graph import Catalog
 
@@ -115,23 +114,24 @@ class RestrictedService(ManagedService):
 
 
 MSK_SERVERLESS = {"cleanup.policy", "max.message.bytes", "message.timestamp.type", "retention.ms"}
-SHIPPED = topic_specs(Catalog([DECLARATION]), KafkaSettings(partitions=1, replication_factor=3), "workers")
+VIEW = "CREATE MATERIALIZED VIEW sites AS SELECT site, count(*) AS n FROM iot_readings GROUP BY ALL"
+SPECS = topic_specs(Catalog([Declaration.from_sql(VIEW)]), KafkaSettings(partitions=1, replication_factor=3), "workers")
 
 
 @pytest.mark.parametrize("reason", ["Invalid configuration", "{} cannot be set"])
 def test_all_topics_are_created_and_verified_on_msk_serverless(reason: str) -> None:
     service: Any = RestrictedService(MSK_SERVERLESS, reason)
-    findings = ensure_topics(service, SHIPPED)
+    findings = ensure_topics(service, SPECS)
     assert {f.state for f in findings} == {"created"}
     assert findings[0].notes == ("the server rejects min.insync.replicas=2; its own value applies",)
-    assert {f.state for f in ensure_topics(service, SHIPPED)} == {"verified"}
+    assert {f.state for f in ensure_topics(service, SPECS)} == {"verified"}
 
 
 def test_only_the_rejected_settings_are_omitted() -> None:
     service: Any = RestrictedService(
         MSK_SERVERLESS | {"min.insync.replicas", "max.compaction.lag.ms"}, "{} cannot be set"
     )
-    ensure_topics(service, SHIPPED)
+    ensure_topics(service, SPECS)
     assert service.created["workers.checkpoints"].keys() >= {"min.insync.replicas", "max.compaction.lag.ms"}
 
 
@@ -144,7 +144,7 @@ def test_fewer_insync_replicas_than_declared_are_a_difference() -> None:
 def test_rejected_setting_that_is_required_is_an_error() -> None:
     service: Any = RestrictedService(MSK_SERVERLESS - {"cleanup.policy"}, "{} cannot be set")
     with pytest.raises(ProvisioningError, match=r"cleanup\.policy cannot be set"):
-        ensure_topics(service, SHIPPED)
+        ensure_topics(service, SPECS)
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_rejected_setting_that_is_required_is_an_error() -> None:
 def test_topics_of_sql_have_one_partition_unless_a_number_is_chosen(chosen, counts) -> None:
     sql = """CREATE TABLE shops (shop VARCHAR PRIMARY KEY);
     CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM shops JOIN iot_readings ON shop = site;"""
-    catalog = Catalog([DECLARATION, Declaration.from_sql(sql)])
+    catalog = Catalog([Declaration.from_sql(sql)])
     specs = {spec.name: spec for spec in topic_specs(catalog, KafkaSettings(**chosen), "workers")}
     names = ("shops", "fluvial.total", "fluvial.all-views.shuffle", "iot.readings")
     assert [specs[name].partitions for name in names] == counts
