@@ -101,7 +101,7 @@ def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
     views.catch_up("--from-available", "all")
     assert sum(views.read("sizes")["sales"].to_pylist()) == shops.sales - 20
     assert views.differences("shops,visited") == {}
-    assert {line.pipeline for line in read_ledger(views.settings, views.catalog) if line.skipped} == {"sizes"}
+    assert {line.name for line in read_ledger(views.settings, views.catalog) if line.skipped} == {"sizes"}
     views.commands.run("apply", "--rebuild", "sizes")
     assert views.differences() == {}
 

@@ -248,7 +248,7 @@ def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(clu
 
             def is_fresh_with(topic):
                 status = observer.observe()
-                has_ledger = (topic, "items") in {(line.topic, line.pipeline) for line in status.ledger}
+                has_ledger = (topic, "items") in {(line.topic, line.name) for line in status.ledger}
                 return has_ledger and not any(one.waiting_for for one in status.freshness)
 
             until(lambda: is_fresh_with(own_topic), 60)

@@ -157,7 +157,7 @@ class Deployment:
     def process(self) -> LedgerLine:
         """Run a worker until it has processed the whole topic, and return the ledger of its table."""
         lines = process_topic(self.settings, self.catalog, self.topic)
-        (line,) = (line for line in lines if line.topic == self.topic and line.pipeline.startswith("table:"))
+        (line,) = (line for line in lines if line.topic == self.topic and line.name.startswith("table:"))
         return line
 
     def run(self) -> None:

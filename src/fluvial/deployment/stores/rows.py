@@ -13,7 +13,7 @@ from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.columnar.records import I64, EventColumns, RecordColumns
 from fluvial.base.formats.durations import HOUR_MS
 from fluvial.base.transport.deletions import is_deletion
-from fluvial.base.transport.erased import erased_rows, read_erased_rows, read_outdated, without_erased
+from fluvial.base.transport.erased import read_erased, read_outdated, without_erased
 from fluvial.base.transport.messages import columns_of
 from fluvial.base.transport.ranges import RecordReader
 from fluvial.settings import Settings
@@ -81,11 +81,9 @@ class RowSampler:
         if not share:  # views delete rows all the time
             return share
         # Rare, and slower.
-        erased_offsets, erased_windows = read_erased_rows(self.settings.kafka, [topic])
-        records = without_erased(records, erased_offsets)
+        records = without_erased(records, read_erased(self.settings.kafka, [topic]))
         events = self.decoder.decode(records)
-        is_present = events.ok & ~erased_rows(events, erased_windows.get(topic, ()))
-        is_present &= ~read_outdated(self.settings.kafka, [topic]).contains(records)
+        is_present = events.ok & ~read_outdated(self.settings.kafka, [topic]).contains(records)
         rows = self._expected_rows(records, EventColumns(events.columns, is_present, ()))
         return self._look_up([row for row in rows if repr(row.primary_key) not in deleted])
 
