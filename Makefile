@@ -164,7 +164,7 @@ bench-pipelines: $(VENV)/.wheel ## the shipped pipelines, next to Flink and Clic
 bench-peers: $(VENV)/.wheel ## benchmark of the worker and of comparable tools, also slow ones
 	$(BIN)/python tests/bench/run.py --suite peers
 
-bench-parts: $(VENV)/.wheel ## benchmark of import, gateway, sink, queries and replay; AGAINST as above
+bench-parts: $(VENV)/.wheel ## benchmark of import, gateway, sink and queries; AGAINST as above
 	$(BIN)/python tests/bench/run.py --suite parts $(if $(AGAINST),--against $(AGAINST))
 
 bench-nexmark: $(VENV)/.wheel ## Nexmark's queries as views, next to Flink SQL
@@ -185,7 +185,7 @@ bench-scale-out: $(VENV)/.wheel ## views with many partitions, with eight worker
 bench-scale: $(VENV)/.wheel ## rebalances and a kill of three workers with two million sensors; needs 16 GB of memory
 	$(BIN)/python tests/bench/scale.py
 
-bench-api: $(VENV)/.wheel ## benchmark of the API: 200 clients while the pipeline is running
+bench-api: $(VENV)/.wheel ## benchmark of the API: 200 clients while workers and sinks run
 	$(BIN)/python tests/bench/api.py
 
 lock: ## update requirements.lock and the files that follow from it

@@ -216,11 +216,6 @@ services:
     command: [sink]
     depends_on: *after-init
 
-  ticker:
-    <<: *fluvial
-    command: [ticker]
-    depends_on: *after-init
-
   # Gateway and API need keys: docker compose -f docker/compose.yaml run --rm gateway keys add plant-7 --publish iot.readings --prefix plant-7/
   # Run `import` and `feed` in the same way, so that they use the same pseudonym keys.
   gateway:

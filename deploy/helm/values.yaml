@@ -58,7 +58,7 @@ secrets:
   files: fluvial-files
 
 # `fluvial init` before each installation and upgrade. A service may have its own Secret with `variables`, for its own user.
-# To change pipelines that are deployed, use `args: [apply, --no-wait]`. It stops at a plan that loses anything.
+# To change views that are deployed, use `args: [apply, --no-wait]`. It stops at a plan that loses anything.
 # Accept that with `--set` for one upgrade, never in this file (docs/reference/deployment.md#kubernetes).
 init:
   enabled: true
@@ -98,11 +98,6 @@ services:
     graceSeconds: 90
     resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 1Gi}}
     autoscale: {enabled: false, lag: 100000, authentication: ""}
-  ticker:
-    args: [ticker]
-    replicas: 1
-    graceSeconds: 30
-    resources: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 512Mi}}
   # For topics of other systems. One pod is active for each topic; the others stand by.
   copier:
     args: [copier]

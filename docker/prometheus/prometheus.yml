@@ -9,7 +9,7 @@ scrape_configs:
   - job_name: fluvial
     dns_sd_configs:
       # The name of a service resolves to the addresses of all its replicas.
-      - names: [worker, sink, ticker, copier, notifier]
+      - names: [worker, sink, copier, notifier]
         type: A
         port: 9464
         refresh_interval: 10s

@@ -13,7 +13,7 @@ groups:
       # A stopped container has no DNS name, so there is no target whose `up` could be 0.
       - alert: FluvialServiceGone
         expr: |
-          count by (service) (last_over_time(fluvial_build_info{service!="replay"}[1d]))
+          count by (service) (last_over_time(fluvial_build_info[1d]))
           unless count by (service) (fluvial_build_info)
         for: 2m
         labels: {severity: critical}
@@ -51,7 +51,7 @@ groups:
 
   - name: fluvial-workers
     rules:
-      # Only groups of workers: a sink that writes raw readings has its own lag in the same topics.
+      # Only groups of workers: other consumers have their own lag in the same topics.
       - alert: FluvialWorkerStalled
         expr: |
           sum by (topic) (
@@ -105,11 +105,11 @@ groups:
           summary: "View {{ $labels.view }} is {{ $value | humanizeDuration }} behind."
           do: "That is normal in a backfill. Otherwise see what its cost grows with in fluvial explain, or add workers."
       - alert: FluvialLeftOut
-        expr: sum by (pipeline) (fluvial_worker_left_out_offsets) > 0
+        expr: sum by (view) (fluvial_worker_left_out_offsets) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.pipeline }} does not run, and is {{ $value }} offsets behind."
+          summary: "{{ $labels.view }} does not run, and is {{ $value }} offsets behind."
           do: "The log of the worker and fluvial doctor say why. Run it before its records expire, or use fluvial apply --drop-removed."
       - alert: FluvialCacheTooSmall
         expr: increase(fluvial_cache_fetched_bytes_total[10m]) > 2 * fluvial_cache_limit_bytes
@@ -118,39 +118,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} keeps fetching more files than its cache holds."
           do: "That is normal in a backfill. Otherwise raise worker.view_disk_mb, free space on its disk, or add workers."
-      - alert: FluvialWatermarkBehind
-        expr: max by (topic) (fluvial_event_time_lag_seconds) > 900
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "The slowest partition of {{ $labels.topic }} is {{ $value | humanizeDuration }} behind the clock."
-          do: "The partition has no events and no ticks (check that a ticker is running), or the worker lags."
-      - alert: FluvialTickerSilent
-        expr: time() - max(last_over_time(fluvial_ticker_last_tick_seconds[1d])) > 120
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "No tick for {{ $value | humanizeDuration }}."
-          do: "Windows of idle partitions stay open. Run fluvial ticker."
       - alert: FluvialCopyBehind
         expr: time() - max by (topic) (last_over_time(fluvial_copier_copied_until_seconds[1d])) > 120
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.topic }} is {{ $value | humanizeDuration }} behind its external source."
-          do: "Its windows stay open. Run fluvial copier, or see its log."
+          do: "Its views lack the newer records. Run fluvial copier, or see its log."
       - alert: FluvialLedgerDoesNotAddUp
-        expr: max by (topic, pipeline) (fluvial_ledger_difference) != 0
+        expr: max by (topic, view) (fluvial_ledger_difference) != 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.pipeline }}: {{ $value }} records of {{ $labels.topic }} are not accounted for, or counted twice."
+          summary: "{{ $labels.view }}: {{ $value }} records of {{ $labels.topic }} are not accounted for, or counted twice."
           do: "This is a bug in fluvial: keep the log and the checkpoints, and run fluvial audit."
-      - alert: FluvialSplitKeys
-        expr: max by (topic, pipeline) (fluvial_worker_split_keys) > 0
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.pipeline }}: {{ $value }} keys have events in several partitions of {{ $labels.topic }}, so rows may be incomplete."
-          do: "Run fluvial doctor: it names the cause, and the replay that corrects the rows."
       - alert: FluvialInputPaused
         expr: sum by (topic) (fluvial_paused_input_partitions) > 0
         labels: {severity: critical}
@@ -165,37 +145,13 @@ groups:
           do: "fluvial status shows the error and its consequence."
       - alert: FluvialDeadLetters
         expr: |
-          max by (topic) (sum by (topic, pipeline) (increase(fluvial_worker_events_total{fate="dead_lettered"}[10m]))) > 0
+          max by (topic) (sum by (topic, view) (increase(fluvial_worker_events_total{fate="dead_lettered"}[10m]))) > 0
           or sum by (topic) (increase(fluvial_sink_dead_lettered_total[10m])) > 0
           or max by (topic) (delta(fluvial_set_aside_records{kind="dead-letter"}[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} records of {{ $labels.topic }} were dead-lettered within ten minutes."
           do: "fluvial dead-letters list shows the reasons. Fix them and redrive the records."
-      - alert: FluvialManyLate
-        expr: |
-          sum by (topic, pipeline) (rate(fluvial_worker_events_total{fate="late"}[15m]))
-          / sum by (topic, pipeline) (rate(fluvial_worker_events_total{fate!="tick"}[15m])) > 0.05
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $value | humanizePercentage }} of {{ $labels.topic }} arrive too late for {{ $labels.pipeline }}."
-          do: "Check the clocks and connections of the sources, or increase the allowed lateness of the pipeline."
-      - alert: FluvialUnrepairable
-        expr: sum by (pipeline) (increase(fluvial_repair_events_total{outcome="unrepairable"}[10m])) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "Late events are missing in {{ $labels.pipeline }}, because their windows cannot be recomputed."
-          do: "The worker's log has the time range. Replay it from an archive, and set worker.archive."
-      - alert: FluvialRepairStalled
-        expr: |
-          sum by (pipeline) (fluvial_repair_pending_events) > 0
-          unless sum by (pipeline) (increase(fluvial_repair_events_total[15m])) > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "Late events of {{ $labels.pipeline }} wait for their repair, which makes no progress."
-          do: "Read the worker's log. Repairs need Kafka, Cassandra and, if it is set, the archive."
       - alert: FluvialCheckpointsOld
         expr: max by (topic) (fluvial_checkpoint_age_seconds) > 300
         for: 5m

@@ -7,9 +7,8 @@ import logging
 from collections.abc import Iterator, Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from fluvial import Pipeline
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.declaration import Declaration
@@ -20,6 +19,9 @@ from fluvial.testing.memory import Deployment, milliseconds
 from fluvial.testing.running import plan_declared
 from fluvial.testing.simulation import PARTITIONS, Message, Simulation, draw_plan
 from fluvial.testing.view_checks import ViewChecks
+
+if TYPE_CHECKING:
+    from fluvial import Pipeline
 
 MAX_SHOWN = 5
 
@@ -64,7 +66,7 @@ class Checks:
 
 
 def simulate(
-    declared: Declaration | Pipeline,
+    declared: "Declaration | Pipeline",
     events: "TopicInput | Mapping[str, TopicInput]",
     *,
     seed: int = 1,

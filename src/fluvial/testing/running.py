@@ -5,9 +5,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from fluvial import Pipeline
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.errors import SchemaError
@@ -19,9 +18,12 @@ from fluvial.testing.memory import Deployment, MemoryWorker, Result, millisecond
 from fluvial.testing.rounds import divide_into_rounds
 from fluvial.testing.timeline import Arrival, At, TimelineWorker, is_timeline, list_arrivals
 
+if TYPE_CHECKING:
+    from fluvial import Pipeline
+
 
 def run(
-    declared: Declaration | Pipeline,
+    declared: "Declaration | Pipeline",
     events: "TopicInput | Mapping[str, TopicInput] | Iterable[At]",
     *,
     until: datetime | str | None = None,
@@ -72,7 +74,7 @@ def run(
     return replace(result, dead_letters=[*not_copied, *result.dead_letters], subject=subject)
 
 
-def plan_declared(declared: Declaration | Pipeline, schema_dir: Path) -> Catalog:
+def plan_declared(declared: "Declaration | Pipeline", schema_dir: Path) -> Catalog:
     """Return the catalog of what a test has given."""
     return Catalog([declared if isinstance(declared, Declaration) else Declaration((declared,), schema_dir=schema_dir)])
 

@@ -36,7 +36,7 @@ def run_round(number):
         response = client.post(f"{gateway}/v1/{path}", json=batch)
         assert response.json().get("accepted") == len(batch), response.text
 
-    send("lookups/rooms/versions", versions)
+    send("topics/rooms/events", versions)
     send("topics/room.readings/events", events)
     send("topics/tenants/events", [{"room": room, "tenant": tenant} for room in rooms])
     producer = Producer(KAFKA)

@@ -1,4 +1,4 @@
-"""One deployment with the shipped views, the Python examples and further views, for an hour or more: steady load, a changed declaration, and random faults."""
+"""The shipped views, the Python examples and further views, for an hour or more: steady load, a change, and random faults."""
 
 import random
 import shutil

@@ -19,7 +19,10 @@ HEAD = """# Fault report
 
 The latest results of the runs that [testing](../../tests/README.md) explains. Each run checks the
 [invariants](../../tests/README.md#invariants). Servers and clients share one machine.
-Each result has the version of fluvial, the date and the machine of its run. `make faults-report` writes this page."""
+Each result has the version of fluvial, the date and the machine of its run. `make faults-report` writes this page.
+
+Results marked 0.6.0 are from that release. Except in the year of an application, most of their rows were computed by its separate
+engine for Python declarations, and not by views."""
 TRIALS_HEAD = """## Fault trials
 
 `make faults` and `make faults-of-servers`. After each trial, the log, the views, the dead letters and the ledger are

@@ -4,19 +4,17 @@ evaluation_interval: 30s
 
 tests:
   - interval: 30s
-    name: a pipeline that is well alerts nobody
+    name: a deployment that is well alerts nobody
     input_series:
       - {series: 'up{job="fluvial", instance="worker:9464"}', values: '1x60'}
       - {series: 'fluvial_ready{service="worker", instance="worker:9464"}', values: '1x60'}
       - {series: 'fluvial_server_up{server="kafka"}', values: '1x60'}
       - {series: 'fluvial_worker_records_total{topic="iot.readings"}', values: '0+3000x60'}
-      - {series: 'fluvial_worker_events_total{topic="iot.readings", pipeline="sensor_minute", fate="aggregated"}', values: '0+2990x60'}
-      - {series: 'fluvial_worker_events_total{topic="iot.readings", pipeline="sensor_minute", fate="late"}', values: '0+10x60'}
-      - {series: 'fluvial_worker_events_total{topic="iot.readings", pipeline="sensor_minute", fate="dead_lettered"}', values: '0x60'}
-      - {series: 'fluvial_ledger_difference{topic="iot.readings", pipeline="sensor_minute"}', values: '0x60'}
+      - {series: 'fluvial_worker_events_total{topic="iot.readings", view="sensor_minute", fate="aggregated"}', values: '0+2990x60'}
+      - {series: 'fluvial_worker_events_total{topic="iot.readings", view="sensor_minute", fate="dead_lettered"}', values: '0x60'}
+      - {series: 'fluvial_ledger_difference{topic="iot.readings", view="sensor_minute"}', values: '0x60'}
       - {series: 'kafka_consumergroup_group_lag{group="fluvial-worker", topic="iot.readings", partition="0"}', values: '100 50 0 80x57'}
       - {series: 'kafka_consumergroup_group_lag_seconds{group="fluvial-worker", topic="iot.readings", partition="0"}', values: '0.4x60'}
-      - {series: 'fluvial_event_time_lag_seconds{topic="iot.readings"}', values: '3x60'}
       - {series: 'fluvial_sink_paused_seconds{instance="sink:9464"}', values: '0x60'}
       - {series: 'fluvial_gateway_events_total{topic="iot.readings", outcome="accepted"}', values: '0+3000x60'}
       - {series: 'fluvial_gateway_events_total{topic="iot.readings", outcome="rejected"}', values: '0+3x60'}
@@ -29,10 +27,8 @@ tests:
       - {eval_time: 29m, alertname: FluvialWorkerStalled}
       - {eval_time: 29m, alertname: FluvialLagGrowing}
       - {eval_time: 29m, alertname: FluvialLagOld}
-      - {eval_time: 29m, alertname: FluvialWatermarkBehind}
       - {eval_time: 29m, alertname: FluvialLedgerDoesNotAddUp}
       - {eval_time: 29m, alertname: FluvialDeadLetters}
-      - {eval_time: 29m, alertname: FluvialManyLate}
       - {eval_time: 29m, alertname: FluvialSinkPaused}
       - {eval_time: 29m, alertname: FluvialGatewayRejecting}
       - {eval_time: 29m, alertname: FluvialGatewayTurnsAway}
@@ -45,7 +41,6 @@ tests:
       - {series: 'kafka_consumergroup_group_lag{group="w", topic="t", partition="0", instance="api"}', values: '0+500x60'}
       - {series: 'kafka_consumergroup_group_lag_seconds{group="w", topic="t", partition="0"}', values: '0+30x60'}
       - {series: 'fluvial_worker_records_total{topic="t", instance="a"}', values: '7x60'}
-      - {series: 'fluvial_event_time_lag_seconds{topic="t"}', values: '0+30x60'}
       - {series: 'fluvial_checkpoint_age_seconds{topic="t"}', values: '0+30x60'}
     alert_rule_test:
       - eval_time: 2m
@@ -64,13 +59,6 @@ tests:
             exp_annotations:
               summary: "w is 12m 0s behind in t."
               do: "Check that it is running and ready. fluvial status --watch shows whether it catches up."
-      - eval_time: 21m
-        alertname: FluvialWatermarkBehind
-        exp_alerts:
-          - exp_labels: {severity: warning, topic: t}
-            exp_annotations:
-              summary: "The slowest partition of t is 21m 0s behind the clock."
-              do: "The partition has no events and no ticks (check that a ticker is running), or the worker lags."
       - eval_time: 20m
         alertname: FluvialCheckpointsOld
         exp_alerts:
@@ -80,7 +68,7 @@ tests:
               do: "Results are not affected, but a restart takes longer. See the worker's log for the reason."
 
   - interval: 30s
-    name: a paused sink that reads the worker's topic as well, for raw readings, while no new ones come
+    name: another group lags in the worker's topic, while no new records come
     input_series:
       - {series: 'kafka_consumergroup_group_lag{group="w", topic="t", partition="0", instance="worker"}', values: '0x60'}
       - {series: 'kafka_consumergroup_group_lag{group="s", topic="t", partition="0", instance="sink"}', values: '50x60'}
@@ -134,7 +122,6 @@ tests:
       - {series: 'fluvial_loop_delay_seconds{service="worker", instance="w:9464"}', values: '0 0 60x20'}
       - {series: 'fluvial_server_up{server="cassandra"}', values: '1 1 0x20'}
       - {series: 'fluvial_under_replicated_partitions{topic="t"}', values: '0 0 4x20'}
-      - {series: 'fluvial_ticker_last_tick_seconds', values: '0x20'}
       - {series: 'fluvial_copier_copied_until_seconds{topic="t"}', values: '0x20'}
     alert_rule_test:
       - eval_time: 1m30s
@@ -175,29 +162,20 @@ tests:
               summary: "4 partitions of t are under-replicated."
               do: "A broker is down or lagging: start it, or wait until it has caught up."
       - eval_time: 5m
-        alertname: FluvialTickerSilent
-        exp_alerts:
-          - exp_labels: {severity: warning}
-            exp_annotations:
-              summary: "No tick for 5m 0s."
-              do: "Windows of idle partitions stay open. Run fluvial ticker."
-      - eval_time: 5m
         alertname: FluvialCopyBehind
         exp_alerts:
           - exp_labels: {severity: warning, topic: t}
             exp_annotations:
               summary: "t is 5m 0s behind its external source."
-              do: "Its windows stay open. Run fluvial copier, or see its log."
+              do: "Its views lack the newer records. Run fluvial copier, or see its log."
 
   - interval: 30s
     name: containers that have ended, and with them all that they showed
     input_series:
       - {series: 'fluvial_build_info{service="sink", version="1", instance="a"}', values: '1x10 _x60'}
-      - {series: 'fluvial_build_info{service="ticker", version="1", instance="b"}', values: '1x10 _x60'}
+      - {series: 'fluvial_build_info{service="copier", version="1", instance="b"}', values: '1x10 _x60'}
       - {series: 'fluvial_build_info{service="worker", version="1", instance="c"}', values: '1x10 _x60'}
       - {series: 'fluvial_build_info{service="worker", version="1", instance="d"}', values: '1x70'}
-      - {series: 'fluvial_build_info{service="replay", version="1", instance="e"}', values: '1x10 _x60'}
-      - {series: 'fluvial_ticker_last_tick_seconds{instance="b"}', values: '0+30x10 _x60'}
     alert_rule_test:
       - eval_time: 9m
         alertname: FluvialServiceGone
@@ -208,17 +186,10 @@ tests:
             exp_annotations:
               summary: "No sink is running; there was one within the last day."
               do: "Start it; it resumes where it stopped. If it was stopped permanently, this alert ends after a day."
-          - exp_labels: {severity: critical, service: ticker}
+          - exp_labels: {severity: critical, service: copier}
             exp_annotations:
-              summary: "No ticker is running; there was one within the last day."
+              summary: "No copier is running; there was one within the last day."
               do: "Start it; it resumes where it stopped. If it was stopped permanently, this alert ends after a day."
-      - eval_time: 15m
-        alertname: FluvialTickerSilent
-        exp_alerts:
-          - exp_labels: {severity: warning}
-            exp_annotations:
-              summary: "No tick for 10m 0s."
-              do: "Windows of idle partitions stay open. Run fluvial ticker."
 
   - interval: 30s
     name: a webhook that takes nothing for a while
@@ -255,20 +226,19 @@ tests:
               do: "Too many were waiting for Kafka. Publish at QoS 1 and configure the broker to grant it; it then keeps messages until Kafka has them."
 
   - interval: 30s
-    name: ledger does not add up, dead letters, too many late events
+    name: ledger does not add up, dead letters
     input_series:
-      - {series: 'fluvial_ledger_difference{topic="t", pipeline="p", instance="a"}', values: '0 0 2x60'}
-      - {series: 'fluvial_worker_events_total{topic="t", pipeline="p", fate="dead_lettered"}', values: '0 0 0 5x60'}
-      - {series: 'fluvial_worker_events_total{topic="t", pipeline="q", fate="dead_lettered"}', values: '0 0 0 5x60'}
-      - {series: 'fluvial_worker_events_total{topic="t", pipeline="p", fate="aggregated"}', values: '0+90x60'}
-      - {series: 'fluvial_worker_events_total{topic="t", pipeline="p", fate="late"}', values: '0+10x60'}
+      - {series: 'fluvial_ledger_difference{topic="t", view="p", instance="a"}', values: '0 0 2x60'}
+      - {series: 'fluvial_worker_events_total{topic="t", view="p", fate="dead_lettered"}', values: '0 0 0 5x60'}
+      - {series: 'fluvial_worker_events_total{topic="t", view="q", fate="dead_lettered"}', values: '0 0 0 5x60'}
+      - {series: 'fluvial_worker_events_total{topic="t", view="p", fate="aggregated"}', values: '0+90x60'}
       - {series: 'fluvial_sink_dead_lettered_total{topic="r"}', values: '0 0 0 5x60'}
       - {series: 'fluvial_set_aside_records{topic="u", kind="dead-letter"}', values: '3x10 4x60'}
     alert_rule_test:
       - eval_time: 2m
         alertname: FluvialLedgerDoesNotAddUp
         exp_alerts:
-          - exp_labels: {severity: critical, topic: t, pipeline: p}
+          - exp_labels: {severity: critical, topic: t, view: p}
             exp_annotations:
               summary: "p: 2 records of t are not accounted for, or counted twice."
               do: "This is a bug in fluvial: keep the log and the checkpoints, and run fluvial audit."
@@ -288,38 +258,6 @@ tests:
               summary: "1 records of u were dead-lettered within ten minutes."
               do: "fluvial dead-letters list shows the reasons. Fix them and redrive the records."
       - {eval_time: 29m, alertname: FluvialDeadLetters}
-      - eval_time: 29m
-        alertname: FluvialManyLate
-        exp_alerts:
-          - exp_labels: {severity: warning, topic: t, pipeline: p}
-            exp_annotations:
-              summary: "10% of t arrive too late for p."
-              do: "Check the clocks and connections of the sources, or increase the allowed lateness of the pipeline."
-
-  - interval: 30s
-    name: repairs that fail or stand still
-    input_series:
-      - {series: 'fluvial_repair_events_total{pipeline="p", outcome="unrepairable"}', values: '0x10 3x50'}
-      - {series: 'fluvial_repair_pending_events{pipeline="p"}', values: '0x60'}
-      - {series: 'fluvial_repair_events_total{pipeline="q", outcome="repaired"}', values: '7x60'}
-      - {series: 'fluvial_repair_pending_events{pipeline="q"}', values: '5x60'}
-      - {series: 'fluvial_repair_events_total{pipeline="busy", outcome="repaired"}', values: '0+9x60'}
-      - {series: 'fluvial_repair_pending_events{pipeline="busy"}', values: '5x60'}
-    alert_rule_test:
-      - eval_time: 10m
-        alertname: FluvialUnrepairable
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: p}
-            exp_annotations:
-              summary: "Late events are missing in p, because their windows cannot be recomputed."
-              do: "The worker's log has the time range. Replay it from an archive, and set worker.archive."
-      - eval_time: 29m
-        alertname: FluvialRepairStalled
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: q}
-            exp_annotations:
-              summary: "Late events of q wait for their repair, which makes no progress."
-              do: "Read the worker's log. Repairs need Kafka, Cassandra and, if it is set, the archive."
 
   - interval: 30s
     name: bad input, and a task that keeps failing
@@ -425,21 +363,6 @@ tests:
               summary: "Alerts on data were not delivered to the webhook."
               do: "They are stored in the topic and table of alerts: see fluvial alerts list."
 
-  - interval: 30s
-    name: two workers report the same split keys until a replay has corrected them
-    input_series:
-      - {series: 'fluvial_worker_split_keys{topic="t", pipeline="p", instance="a"}', values: '7x10 stale'}
-      - {series: 'fluvial_worker_split_keys{topic="t", pipeline="p", instance="b"}', values: '7x10 stale'}
-    alert_rule_test:
-      - eval_time: 2m
-        alertname: FluvialSplitKeys
-        exp_alerts:
-          - exp_labels: {severity: critical, topic: t, pipeline: p}
-            exp_annotations:
-              summary: "p: 7 keys have events in several partitions of t, so rows may be incomplete."
-              do: "Run fluvial doctor: it names the cause, and the replay that corrects the rows."
-      - {eval_time: 7m, alertname: FluvialSplitKeys}
-
   - interval: 1m
     name: a cache thrashes
     input_series:
@@ -460,15 +383,15 @@ tests:
   - interval: 30s
     name: workers go on without a view
     input_series:
-      - {series: 'fluvial_worker_left_out_offsets{pipeline="trips", instance="a"}', values: '30x20'}
-      - {series: 'fluvial_worker_left_out_offsets{pipeline="trips", instance="b"}', values: '12x20'}
-      - {series: 'fluvial_worker_left_out_offsets{pipeline="totals", instance="a"}', values: '0x20'}
+      - {series: 'fluvial_worker_left_out_offsets{view="trips", instance="a"}', values: '30x20'}
+      - {series: 'fluvial_worker_left_out_offsets{view="trips", instance="b"}', values: '12x20'}
+      - {series: 'fluvial_worker_left_out_offsets{view="totals", instance="a"}', values: '0x20'}
     alert_rule_test:
       - {eval_time: 4m, alertname: FluvialLeftOut}
       - eval_time: 6m
         alertname: FluvialLeftOut
         exp_alerts:
-          - exp_labels: {severity: warning, pipeline: trips}
+          - exp_labels: {severity: warning, view: trips}
             exp_annotations:
               summary: "trips does not run, and is 42 offsets behind."
               do: "The log of the worker and fluvial doctor say why. Run it before its records expire, or use fluvial apply --drop-removed."

@@ -201,7 +201,7 @@ def test_declarations_reach_all_pods_and_a_change_replaces_them(tmp_path: Path) 
     files = {"a.py": "import rates\nDECLARATION = 1\n", "b.py": "DECLARATION: int = 2", "rates.py": "", "a.avsc": "{}"}
     objects = render(tmp_path, {"declarations": files})
     changed = render(tmp_path, {"declarations": files | {"rates.py": "RATE = 1"}})
-    for name in ("init", "worker", "sink", "ticker", "gateway", "api"):
+    for name in ("init", "worker", "sink", "gateway", "api"):
         pod = pod_of(objects, name)
         assert settings_in(variables(pod)).worker.declarations == "/declarations/a.py,/declarations/b.py"
         config_map = objects["ConfigMap", pod["spec"]["volumes"][-1]["configMap"]["name"].removeprefix("x-")]
@@ -295,7 +295,7 @@ WITH_SECRET = {"secrets": {"variables": "passwords"}}
         ({"jobs": BACKUP["jobs"]}, {"backup": AWS_ROLE}),
         (
             {"settings": {"kafka": {"oauth_token_provider": "msk.py:token"}}, "network": {"metadataService": True}},
-            dict.fromkeys((*FILE_USERS, "sink", "ticker", "gateway"), AWS_ROLE),
+            dict.fromkeys((*FILE_USERS, "sink", "gateway"), AWS_ROLE),
         ),
     ],
 )
