@@ -8,10 +8,18 @@ import pytest
 
 from fluvial.base.cassandra import connected
 from fluvial.operations.cluster import LocalCluster
-from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import CassandraSettings, KafkaSettings
-from fluvial.sinks.tables import result_target
-from support.running_sink import MINUTE_MS, Row, encoded, minute_columns, publish, running_sink, shipped_tables
+from support.running_sink import (
+    MINUTE_MS,
+    MINUTE_TARGET,
+    SENSOR_MINUTE,
+    Row,
+    encoded,
+    minute_columns,
+    publish,
+    running_sink,
+    shipped_tables,
+)
 from support.transport import committed, eventually, fresh_topic
 
 pytestmark = [
@@ -39,8 +47,7 @@ async def test_sink_tolerates_one_failed_node_and_pauses_after_two(
     rows: list[Row] = [(f"s{i % 200}", TODAY_MS - i // 200 * MINUTE_MS, float(i), 0, i) for i in range(6000)]
     values = encoded(MINUTES, minute_columns(rows))
     with fresh_topic(kafka) as topic:
-        target = result_target(SENSOR_MINUTE.table)
-        async with running_sink(kafka, tables, topic, MINUTES, target) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             publish(kafka, topic, values[:2000])
             await running.catch_up()
             three_nodes.kill("cassandra-3")

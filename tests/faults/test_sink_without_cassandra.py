@@ -6,12 +6,20 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import CassandraSettings, KafkaSettings
-from fluvial.sinks.tables import result_target
 from support.oracle_tables import read_table
 from support.proxy import Proxy
-from support.running_sink import MINUTE_MS, Row, encoded, minute_columns, publish, running_sink, shipped_tables
+from support.running_sink import (
+    MINUTE_MS,
+    MINUTE_TARGET,
+    SENSOR_MINUTE,
+    Row,
+    encoded,
+    minute_columns,
+    publish,
+    running_sink,
+    shipped_tables,
+)
 from support.transport import committed, eventually, fresh_topic
 
 pytestmark = [
@@ -50,8 +58,7 @@ async def test_sink_pauses_keeps_its_offsets_and_catches_up(
     rows: list[Row] = [(f"s{i % 30}", TODAY_MS - i // 30 * MINUTE_MS, float(i), 0, i) for i in range(3000)]
     values = encoded(MINUTES, minute_columns(rows))
     with fresh_topic(kafka) as topic, caplog.at_level(logging.WARNING):
-        target = result_target(SENSOR_MINUTE.table)
-        async with running_sink(kafka, tables, topic, MINUTES, target) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             publish(kafka, topic, values[:1000])
             await running.catch_up()
             fault(node)
@@ -77,9 +84,8 @@ async def test_sink_stops_immediately_without_cassandra_and_loses_no_rows(
     kafka: KafkaSettings, node: Proxy, tables: CassandraSettings
 ) -> None:
     values = encoded(MINUTES, minute_columns([("stopped", TODAY_MS, 1.0, 0, 1)]))
-    target = result_target(SENSOR_MINUTE.table)
     with fresh_topic(kafka) as topic:
-        async with running_sink(kafka, tables, topic, MINUTES, target) as first:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as first:
             await first.catch_up()
             node.cut()
             try:
@@ -89,7 +95,7 @@ async def test_sink_stops_immediately_without_cassandra_and_loses_no_rows(
             finally:
                 node.restore()
             assert committed(kafka, first.group, topic)[0] <= 0
-        async with running_sink(kafka, tables, topic, MINUTES, target, group=first.group) as second:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET, group=first.group) as second:
             await second.catch_up()
     found = read_table([tables.contact_points], tables.port, tables.keyspace, "sensor_minute")
     assert "stopped" in {r["sensor_id"] for r in found}

@@ -6,7 +6,6 @@ from cassandra.query import SimpleStatement
 
 from fluvial.base.cassandra import connected
 from fluvial.deployment.provision.tables import ensure_keyspace
-from fluvial.pipelines.oracle.comparison import NODE_LOCAL
 from support.oracle_tables import read_table
 from support.servers import unique_keyspace
 
@@ -14,6 +13,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.faults]
 
 # So many that a scan at ONE would ask the outdated replica for some.
 ROWS = 30
+# The consistency level at which a node only uses its own data. The driver has no name for it.
+NODE_LOCAL = 11
 
 
 @pytest.mark.parametrize(("read_repair", "outdated_row"), [("BLOCKING", (2, 1)), ("NONE", (1, 1))])

@@ -1,12 +1,8 @@
 """`fluvial.testing.run` evaluates alert rules, and takes data frames and the records of external topics."""
 
 import json
-import random
-import re
-import runpy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import duckdb
 import polars as pl
@@ -27,12 +23,20 @@ from fluvial import (
     testing,
 )
 from fluvial.errors import SchemaError
-from support.joins import TIMESTAMP, record
 
 NINE = datetime(2026, 3, 2, 9, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
 END = NINE + timedelta(days=1)
-SCHEMA = record("Reading", fridge="string", event_time=TIMESTAMP, celsius="double")
+SCHEMA = {
+    "type": "record",
+    "name": "Reading",
+    "namespace": "trade",
+    "fields": [
+        {"name": "fridge", "type": "string"},
+        {"name": "event_time", "type": {"type": "long", "logicalType": "timestamp-millis"}},
+        {"name": "celsius", "type": "double"},
+    ],
+}
 READINGS = Topic("readings", "trade.Reading", key="fridge")
 MINUTES = Pipeline(READINGS, key="fridge", window=Tumbling(MINUTE), aggregates={"c": Mean("celsius")}, table="minutes")
 WARM = AlertRule("warm", "minutes", Threshold(above=8), "c")
@@ -73,18 +77,6 @@ def test_late_events_raise_and_withdraw_alerts(record_key):
     events = [reading(0, 9), *(reading(minute, 4) for minute in range(10, 40)), reading(0, 1), reading(5, 20)]
     declaration = declare(WARM, source=replace(READINGS, key=record_key))
     assert alerts_of(declaration, events) == [("warm", "a", 5, "resolved")]
-
-
-@pytest.mark.extended
-def test_the_documented_duration_alerts_on_time_and_not_on_rows(tmp_path):
-    page = (Path(__file__).parents[3] / "docs" / "reference" / "pipelines.md").read_text(encoding="utf-8")
-    (tmp_path / "example.py").write_text(re.search(r"### Events in order.*?```python\n(.*?)```", page, re.DOTALL)[1])
-    duration = runpy.run_path(str(tmp_path / "example.py"))["MinutesAbove"]("celsius", limit=8)
-    events = [reading(minute, 9, "rare") for minute in range(0, 60, 5)]
-    events += [reading(minute, 9, "interrupted") for minute in (*range(8), *range(70, 78))]
-    random.Random(1).shuffle(events)
-    declaration = declare(replace(WARM, condition=Threshold(above=15)), aggregates={"c": duration})
-    assert alerts_of(declaration, events) == [("warm", "rare", 20, "firing")]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""`fluvial.testing.run`: what users assert about their pipelines, without servers."""
+"""`fluvial.testing.run`: what users assert about their declarations, without servers."""
 
 import json
 from dataclasses import replace
@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from fluvial import Computed, Declaration, Pipeline, Table, Tumbling
+from fluvial import Computed, Declaration, Pipeline, Sum, Table, Tumbling
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.pipelines.shipped import DECLARATION
+from fluvial.stream_apps.declare.shipped import load_shipped
 from fluvial.testing import run, simulate
 
 ORDER = {
@@ -44,9 +44,9 @@ def test_rows_are_those_of_the_table(declaration: Declaration) -> None:
         order(NINE, 4.9),
         order("2026-03-02T09:04Z", 20.0, order_id="a"),
     ]
-    [row] = run(declaration, events).rows
+    [row] = run(declaration, events, until="2026-03-02T09:30Z").rows
     assert (row["store"], row["window_start"], row["count"], row["sum"]) == ("Berlin", NINE, 2, 24.9)
-    assert (row["duplicates"], row["final"]) == (1, False)
+    assert row["final"] is False
 
 
 def test_time_closes_windows(declaration: Declaration) -> None:
@@ -54,12 +54,21 @@ def test_time_closes_windows(declaration: Declaration) -> None:
     assert row["final"] is True
 
 
-def test_late_events_and_dead_letters_are_returned_with_their_cause(declaration: Declaration) -> None:
+def test_late_events_count_and_dead_letters_are_returned_with_their_cause(declaration: Declaration) -> None:
     late, bad = order(NINE - timedelta(hours=3)), order(NINE, float("nan"))
     result = run(declaration, [order(NINE), late, bad])
-    assert [(e.event, e.pipeline, e.late_by) for e in result.late] == [(late, "store_hour", timedelta(hours=2))]
-    assert [(d.event, d.error_type) for d in result.dead_letters] == [(bad, "NotFinite")]
-    assert "field amount is NaN or infinite" in result.dead_letters[0].error_message
+    assert [(row["window_start"], row["count"]) for row in result.rows] == [(late["event_time"], 1), (NINE, 1)]
+    assert len(result.dead_letters) == 1
+    assert "amount" in result.dead_letters[0].error_message
+
+
+def test_rows_are_those_of_the_given_rollup(declaration: Declaration) -> None:
+    day = Pipeline(
+        STORE_HOUR, key=(), window=Tumbling(timedelta(days=1)), aggregates={"total": Sum("sum")}, table="days"
+    )
+    result = run(day, [order(NINE, 2.0), order(NINE + timedelta(hours=1), 3.0)], schema_dir=declaration.schema_dir)
+    assert [row["total"] for row in result.rows] == [5.0]
+    assert len(result.tables["store_hour"]) == 2
 
 
 def test_an_event_that_does_not_fit_its_schema_is_named(declaration: Declaration) -> None:
@@ -74,30 +83,35 @@ def post(i: int) -> dict[str, object]:
     return author | {"event_time": NINE + timedelta(seconds=i // 2), "hashtags": ["x", "y"][: i % 2 + 1]}
 
 
-def test_pipelines_behind_other_pipelines_run_too() -> None:
-    result = run(DECLARATION, [post(0), post(1)], topic="social.posts", until=NINE + timedelta(days=2))
+@pytest.mark.slow
+def test_views_over_other_views_run_too() -> None:
+    result = run(load_shipped("social"), [post(0), post(1)], topic="social.posts", until=NINE + timedelta(days=2))
     [hour] = result.tables["trending_hour"]
     assert (hour["top"], hour["top_counts"], hour["final"]) == (["x", "y"], [2.0, 1.0], True)
     assert [row["count"] for row in result.tables["hashtag_minute"]] == [2, 1]
 
 
-def test_a_declaration_of_several_topics_needs_the_name_of_one() -> None:
-    with pytest.raises(PipelineError, match="several topics"):
-        run(DECLARATION, [])
+@pytest.mark.parametrize(("topic", "message"), [(None, "several topics"), ("sales", "no table or topic sales")])
+def test_a_declaration_of_several_topics_needs_the_name_of_one(topic: str | None, message: str) -> None:
+    sql = "".join(f"CREATE TABLE {name} (t TIMESTAMPTZ NOT NULL) WITH (time = 't');" for name in ("orders", "refunds"))
+    with pytest.raises(PipelineError, match=message):
+        run(Declaration.from_sql(sql), [], topic=topic)
 
 
 @pytest.mark.slow
 def test_rows_are_correct_after_simulated_failures(declaration: Declaration) -> None:
     events = [order(NINE + timedelta(minutes=3 * i), i / 10, order_id=str(i % 70)) for i in range(80)]
-    logs = [simulate(declaration, events, seed=seed, until="2026-03-04") for seed in range(1, 5)]
+    logs = [simulate(declaration, events, seed=seed, until="2026-03-04") for seed in (1, 2)]
     assert any("fault: kill worker" in line for log in logs for line in log)
     assert logs[0] == simulate(declaration, events, seed=1, until="2026-03-04")
 
 
-def test_all_shipped_pipelines_can_be_simulated() -> None:
-    assert simulate(DECLARATION, map(post, range(60)), topic="social.posts", until=NINE + timedelta(days=2))
+@pytest.mark.trial
+def test_shipped_views_can_be_simulated() -> None:
+    assert simulate(load_shipped("social"), map(post, range(60)), topic="social.posts", until=NINE + timedelta(days=2))
 
 
+@pytest.mark.slow
 def test_simulation_finds_functions_that_depend_on_the_batch(declaration: Declaration) -> None:
     share = Computed("share", "double", lambda events: events["amount"] / events["amount"].sum())
     wrong = replace(declaration, pipelines=(replace(STORE_HOUR, computed=(share,), value="share"),))

@@ -85,7 +85,7 @@ def test_clock_removes_rows_by_the_retention_of_a_view_and_by_its_condition(last
     assert tables["recent"] == [{"items": 20}]
 
 
-def test_until_closes_the_windows_of_a_pipeline_after_a_timeline():
+def test_until_makes_windows_final_after_a_timeline():
     reading = {"sensor_id": "a", "site": "", "metric": "m", "value": 1.0}
     timeline = [At(time, [reading | {"event_time": time}]) for time in ("2026-06-01T10:00:00Z", "2026-06-01T10:30:00Z")]
     assert [(row["count"], row["final"]) for row in run(HOURS, timeline).rows] == [(2, False)]

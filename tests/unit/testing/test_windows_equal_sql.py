@@ -9,8 +9,8 @@ import pytest
 from fluvial import Calendar, Declaration, Pipeline, Tumbling, testing
 from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime
+from fluvial.stream_apps.declare.pipelines.windows import Window
 from fluvial.stream_apps.declare.topics import READINGS
-from fluvial.stream_apps.declare.windows import Window
 from support import sql
 from support.pipeline_sql import table_sql
 
@@ -38,9 +38,7 @@ def readings(around: datetime, days: int, seed: int) -> list[dict[str, Any]]:
 
 def sums(name: str, window: Window, key: str = "sensor_id") -> Pipeline:
     aggregates = ("count", "sum", "min")
-    return Pipeline(
-        READINGS, key=key, window=window, value="value", aggregates=aggregates, lateness_ms=DAY_MS, table=name
-    )
+    return Pipeline(READINGS, key=key, window=window, value="value", aggregates=aggregates, table=name)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +61,6 @@ def test_calendar_tables_equal_sql(zone: str, around: str) -> None:
         sums("shift", Tumbling(8 * HOUR_MS, offset=6 * HOUR_MS)),
     ]
     result = testing.run(Declaration(pipelines), events, until=middle + timedelta(days=400))
-    assert not result.late
     for pipeline in pipelines:
         expected = sql.query(table_sql(pipeline, DISTINCT_READINGS), readings=events)
         assert sql.differences(pipeline.key, result.tables[pipeline.name], expected) == []
