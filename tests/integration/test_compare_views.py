@@ -55,4 +55,3 @@ def test_edits_of_a_query_and_of_its_table_are_predicted(commands):
 
     commands.run("apply", "--yes")
     assert commands.run("compare", "spent").out == "Not affected by the edit: spent, rewards.\n"
-    assert "need a pipeline" in commands.run("compare", "spent", "--drop", code=2).err

@@ -64,7 +64,7 @@ def records_in_topic(isolated: Deployment) -> list:
 
 
 def outcomes(line: object) -> tuple[int, ...]:
-    return tuple(getattr(line, n) for n in ("records", "aggregated", "duplicates", "late", "dead_lettered"))
+    return tuple(getattr(line, n) for n in ("records", "aggregated", "duplicates", "dead_lettered"))
 
 
 def test_redrive_sends_corrected_records_once_and_skips_others(isolated: Deployment, fluvial: Run) -> None:
@@ -75,7 +75,7 @@ def test_redrive_sends_corrected_records_once_and_skips_others(isolated: Deploym
     ]
     undecodable = ProducerRecord(None, b"garbage")
     isolated.publish([good[0], unknown[0], good[1], undecodable, unknown[1], good[2]])
-    assert outcomes(isolated.process()) == (6, 3, 0, 0, 3)
+    assert outcomes(isolated.process()) == (6, 3, 0, 3)
 
     assert [(d["offset"], d["state"], d["stage"], d["error_type"]) for d in listed(fluvial, isolated)] == [
         (1, "open", "decode", "UnknownSchema"),
@@ -110,7 +110,7 @@ def test_redrive_sends_corrected_records_once_and_skips_others(isolated: Deploym
     assert provenance["fluvial-redriven-from"] == f"{isolated.topic}[0]@1".encode()
     assert provenance["fluvial-redriven-times"] == b"1"
     assert int(provenance["fluvial-redriven-timestamp"]) == before[1].timestamp()[1]
-    assert outcomes(isolated.process()) == (8, 5, 0, 0, 3)
+    assert outcomes(isolated.process()) == (8, 5, 0, 3)
 
     # A repeated redrive skips the records that were sent.
     assert "1 open dead letter: 0 can be sent" in fluvial("redrive", isolated.topic, "--yes", code=1)
@@ -119,7 +119,7 @@ def test_redrive_sends_corrected_records_once_and_skips_others(isolated: Deploym
 
     # With --unchecked a bad record is sent once, and skipped after it has failed again.
     assert "1 record sent again." in fluvial("redrive", isolated.topic, "--yes", "--unchecked")
-    assert outcomes(isolated.process()) == (9, 5, 0, 0, 4)
+    assert outcomes(isolated.process()) == (9, 5, 0, 4)
     (dead,) = listed(fluvial, isolated)
     assert (dead["state"], dead["redriven_times"], dead["origin"]) == ("failed again", 1, f"{isolated.topic}[0]@3")
     assert "skipped: 1 failed again after a redrive" in fluvial(

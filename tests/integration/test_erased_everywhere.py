@@ -32,7 +32,7 @@ START = int(time.time() * 1000) // DAY_MS * DAY_MS - 3 * DAY_MS
 RANGE = {"from": iso_from_ms(START), "to": iso_from_ms(START + 2 * DAY_MS)}
 RANGE_OPTIONS = ("--from", RANGE["from"], "--to", RANGE["to"])
 TABLES = ("hours", "newest")
-SQL_TABLES = (*TABLES, "archived_hours", "events_readings", "owners", "series", "alerts")
+SQL_TABLES = (*TABLES, "archived_hours", "events_readings", "readings", "owners", "series", "alerts")
 DECLARATION = """
 from fluvial import *
 
@@ -47,12 +47,10 @@ DECLARATION = Declaration((HOURS, NEWEST), alerts=AlertRule("high", "hours", Thr
 """
 ROUTES_WITHOUT_ROWS = ("/v1/tables", "/v1/status", "/v1/declaration")
 # Services, and commands that write, manage servers, or read another system's topic. `plot` draws what `query` prints, and
-# `compare` and `promote` need a side table, which is erased like any other. `storage` prints no rows, and
-# test_erased_tables.py searches its files. For views, tests/simulation/test_compare.py asks `compare` after an erasure.
+# `storage` prints no rows, and test_erased_tables.py searches its files. tests/simulation/test_compare.py asks `compare`.
 NOT_ASKED = {
     "alerts notify", "api", "apply", "archive", "compare", "compile", "copier", "demo", "down", "erase", "feed", "gateway",
-    "import", "infer", "init", "keys add", "keys list", "keys revoke", "lookups delete", "lookups load", "lookups set",
-    "plot", "promote", "push", "run", "simulate", "sink", "ticker", "up", "worker",
+    "import", "infer", "init", "keys add", "keys list", "keys revoke", "plot", "push", "run", "simulate", "sink", "up", "worker",
     "storage backup", "storage path", "storage restore", "storage snapshots", "storage verify",
 }  # fmt: skip
 
@@ -147,7 +145,7 @@ def site(cluster_settings, tmp_path) -> Iterator[Site]:
             producer = Producer(librdkafka_config(settings.kafka))
             for sensor in (ERASED, KEPT):
                 producer.produce(site.topic, f"garbage of {sensor}", sensor)
-                commands.run("lookups", "set", "owners", sensor, f"owner={sensor} owner", "--valid-from", "1970-01-01")
+                commands.run("sql", f"INSERT INTO owners (sensor_id, owner) VALUES ('{sensor}', '{sensor} owner')")
             assert producer.flush(60) == 0
             site.process_hours(range(4), ERASED, KEPT)
             commands.run("archive", site.topic, "--to", "raw")
@@ -164,16 +162,12 @@ def test_no_route_and_no_command_returns_erased_data(site: Site) -> None:
         *(("series", table) for table in TABLES),
         ("sql", " UNION ALL ".join(f"SELECT t::VARCHAR FROM {table} t" for table in SQL_TABLES), "--format", "json"),
         ("alerts list", *RANGE_OPTIONS),
-        ("lookups show", "owners"),
-        ("lookups history", "owners", ERASED),
         ("dead-letters list", "--format", "json"),
         ("dead-letters show", site.topic, "0@0"),
     ]
     reports = [
         *((name,) for name in ("config", "doctor", "explain", "ledger", "plan", "status", "tables")),
         ("audit", "--recompute"),
-        ("alerts check", *RANGE_OPTIONS),
-        ("replay", "hours", *RANGE_OPTIONS, "--dry-run"),
         ("dead-letters redrive", site.topic, "--all", "--dry-run"),
         ("dead-letters discard", site.topic, "--all", "--reason", "test", "--dry-run"),
     ]
@@ -185,9 +179,7 @@ def test_no_route_and_no_command_returns_erased_data(site: Site) -> None:
     with site.open_stream("hours") as lines:
         read_until(lines, "event: ping")
         printed = site.commands.run("erase", "--sensor", ERASED, "--yes").out
-        site.process_hours(
-            range(30, 34), KEPT
-        )  # this closes the windows that the worker still has of the erased sensor
+        site.process_hours(range(30, 34), KEPT)
         streamed = read_until(lines, iso_from_ms(START + 34 * HOUR_MS))
 
     after = site.ask_routes() | site.ask_commands(readers + reports)

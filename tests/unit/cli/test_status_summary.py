@@ -7,12 +7,11 @@ import pytest
 
 from fluvial.cli.status_summary import UNLIMITED, format_summary
 from fluvial.deployment.monitoring.observations import (
+    DeploymentStatus,
     GroupView,
-    PipelineRoute,
-    PipelineView,
     ServerView,
     SideTopicsView,
-    WatermarkView,
+    ViewRoute,
 )
 from fluvial.deployment.monitoring.paused_inputs import PausedInput
 from fluvial.deployment.monitoring.paused_views import PausedView
@@ -27,16 +26,15 @@ NAMES = [f"view_{number:02}" for number in range(30)]
 SHUFFLE = "fluvial.all-views.1.shuffle"
 SCREEN = os.terminal_size((80, 24))
 ROLES = {"app.sales.fluvial-tasks.1": "worker", SHUFFLE: "worker", "fluvial.view_00": "sink"}
-HEALTHY = PipelineView(
+HEALTHY = DeploymentStatus(
     at=NOW,
     seconds_since_last=None,
     servers=(ServerView("kafka", True, "1 broker"),),
-    ways=tuple(PipelineRoute(name, SHUFFLE, f"fluvial.{name}", "", "", name) for name in NAMES),
+    ways=tuple(ViewRoute(name, SHUFFLE, f"fluvial.{name}", "", name) for name in NAMES),
     topics=(),
-    groups=tuple(GroupView(role, role, "stable", 1, topic, 0, 0.0, None, None, ()) for topic, role in ROLES.items()),
-    watermarks=(),
+    groups=tuple(GroupView(role, role, "stable", 1, topic, 0, 0.0, None, ()) for topic, role in ROLES.items()),
     ledger=(),
-    aside=(SideTopicsView(SHUFFLE, 0, 2),),
+    aside=(SideTopicsView(SHUFFLE, 2),),
     tables=(),
     stored_tables=(StoredTableStatus("sales", "app.sales", 1_200, 0),),
     freshness=tuple(ViewFreshness(name, NOW, None) for name in NAMES),
@@ -117,14 +115,3 @@ def test_paused_input_is_one_problem_whose_command_stays_on_one_line():
     assert text.startswith("1 PROBLEM, 29 of 30 views ok")
     assert "the worker has paused sales in 2 partitions, and with it view_00" in text
     assert command in text
-
-
-def test_time_that_stands_still_is_a_problem_only_where_it_needs_ticks():
-    def list_with(mark):
-        return list_problems(replace(HEALTHY, watermarks=(mark,)))
-
-    mark = WatermarkView(next(iter(ROLES)), 0, NOW - 3_600_000, 3_600.0)
-    assert list_with(mark) == []
-    assert list_with(replace(mark, needs_ticks=True)) == [
-        "time stands still in sales: start fluvial run or fluvial ticker"
-    ]

@@ -15,12 +15,12 @@ import pytest
 from cassandra import InvalidRequest
 
 from fluvial.cli import status_view
-from fluvial.cli.status_view import pipeline_as_text
+from fluvial.cli.status_view import format_details
 from fluvial.deployment.monitoring.observations import (
+    DeploymentStatus,
     GroupView,
     LedgerView,
     PartitionLag,
-    PipelineView,
     ServerView,
     SideTopicsView,
     TopicView,
@@ -29,23 +29,23 @@ from fluvial.deployment.monitoring.problems import assess
 from fluvial.deployment.monitoring.servers import table_sizes
 
 LAG = (PartitionLag(0, 5, 12, 7, 90_061.0),)
-OBSERVED = PipelineView(
+OBSERVED = DeploymentStatus(
     at=1_780_000_000_000,
     seconds_since_last=2.0,
     servers=(ServerView("kafka", True, "1 broker"), ServerView("cassandra", False, "no answer")),
     ways=(),
-    topics=(TopicView("iot.readings", "events", (12,), 12, 3.5, 1), TopicView("x.late", "late", (1,), 1, None, 0)),
+    topics=(
+        TopicView("iot.readings", "events", (12,), 12, 3.5, 1),
+        TopicView("x.dead-letter", "dead-letter", (1,), 1, None, 0),
+    ),
     groups=(
-        GroupView("w", "worker", "stable", 2, "iot.readings", 7, 90_061.0, 0.25, 1234.0, LAG),
-        GroupView("s", "sink", "missing", 0, "fluvial.m", 0, 0.0, None, None, ()),
+        GroupView("w", "worker", "stable", 2, "iot.readings", 7, 90_061.0, 1234.0, LAG),
+        GroupView("s", "sink", "missing", 0, "fluvial.m", 0, 0.0, None, ()),
     ),
-    watermarks=(),
     ledger=(
-        LedgerView(
-            "iot.readings", "m", 7, False, records=12, ticks=1, aggregated=9, duplicates=1, late=1, dead_lettered=1
-        ),
+        LedgerView("iot.readings", "m", 7, False, records=12, marks=1, aggregated=9, duplicates=2, dead_lettered=1),
     ),
-    aside=(SideTopicsView("iot.readings", 1, 0), SideTopicsView("quiet", 0, 0)),
+    aside=(SideTopicsView("iot.readings", 1), SideTopicsView("quiet", 0)),
     tables=(),
 )
 VIEW = assess(OBSERVED)
@@ -57,7 +57,7 @@ class Look:
     def __init__(self, looks: int = 1 << 30) -> None:
         self.left = looks
 
-    def observe(self) -> PipelineView:
+    def observe(self) -> DeploymentStatus:
         if not self.left:
             raise KeyboardInterrupt
         self.left -= 1
@@ -65,15 +65,14 @@ class Look:
 
 
 def test_text_shows_problems_in_capitals() -> None:
-    text = pipeline_as_text(VIEW)
+    text = format_details(VIEW)
     assert "PROBLEMS" in text
     assert "cassandra  down  no answer" in text
     rows = {line.split()[0]: line.split() for line in text.splitlines() if line}
     assert rows["w"][:4] == ["w", "stable", "2", "iot.readings"]
     assert "1 d 1 h" in text
-    assert "250 ms" in text
     assert rows["m"][-1] == "NO"
-    assert "x.late" not in text
+    assert "x.dead-letter" not in text
     assert "quiet" not in text
 
 
@@ -85,14 +84,14 @@ def test_problems_are_listed_first_with_the_next_step() -> None:
         "no sink is running: start fluvial run or fluvial sink",
         "the worker is 1 d 1 h behind in iot.readings: start more workers if that grows",
     ]
-    assert pipeline_as_text(VIEW).startswith("5 PROBLEMS   2026-05-28 20:26:40 UTC\n! cassandra is not healthy")
+    assert format_details(VIEW).startswith("5 PROBLEMS   2026-05-28 20:26:40 UTC\n! cassandra is not healthy")
 
 
 def test_stopped_service_is_a_problem() -> None:
     up = replace(VIEW, servers=VIEW.servers[:1], ledger=(), topics=())
-    assert "1 PROBLEM" in pipeline_as_text(assess(replace(up, groups=VIEW.groups[1:])))
+    assert "1 PROBLEM" in format_details(assess(replace(up, groups=VIEW.groups[1:])))
     well = replace(VIEW.groups[0], lag_seconds=None)
-    assert "No problems" in pipeline_as_text(assess(replace(up, groups=(well,))))
+    assert "No problems" in format_details(assess(replace(up, groups=(well,))))
 
 
 def test_without_terminal_snapshots_are_appended(monkeypatch: pytest.MonkeyPatch) -> None:

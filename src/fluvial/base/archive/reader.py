@@ -91,7 +91,7 @@ def files_covering(files: Sequence[ArchiveFile], start: int, end: int | None) ->
 class Footer:
     """The metadata in a file.
 
-    ``content`` is `RECORDS`, `EVENTS` (decoded) or `RESULTS` (rows of a view). ``follows`` is the end of the archive when the file
+    ``content`` is `RECORDS`, `EVENTS` (decoded) or `RESULTS` (of a view). ``follows`` is the end of the archive when the file
     was started: its own ``first``, less if a gap was accepted, `NOTHING` for the first file. ``topic_id`` is Kafka's id, which
     differs if a topic is recreated; empty if the brokers have none.
     """

@@ -13,7 +13,6 @@ from typing import Any
 
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
-from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.dead_letters import RECEIVE_STAGE
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.dead_letters.external import ExternalLetters
@@ -75,7 +74,6 @@ class DeadLetterCheck:
         self._max_ahead_ms = int(settings.worker.max_ahead_seconds * 1000)
         self._catalog = catalog
         self._registry = registry
-        self._partitions: dict[str, int] = {}
         self._kafka = settings.kafka
         self._plans: dict[str, TopicPlan] = catalog.original.plans() | catalog.plans()
         self._decoders: dict[str, Decoder | None] = {}
@@ -103,16 +101,10 @@ class DeadLetterCheck:
         errors = list(events.errors)
         plan = self._plans.get(records.topic)
         if plan is not None:
-            upstream = sum(map(self._partition_count, plan.upstream_topics))
             _, errors = validate_records(records, events, plan, max_ahead_ms=self._max_ahead_ms)
         for e in errors:
             reasons[e.row] = reasons[e.row] or RedriveFailure(f"{e.stage}, {e.error_type}", e.message)
         return reasons
-
-    def _partition_count(self, topic: str) -> int:
-        if topic not in self._partitions:
-            self._partitions |= partition_counts(self._kafka, {topic})
-        return self._partitions[topic]
 
     def _decoder(self, topic: str) -> Decoder | None:
         if topic not in self._decoders:

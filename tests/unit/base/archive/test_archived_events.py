@@ -3,7 +3,6 @@
 import ast
 import os
 import random
-import re
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -22,11 +21,10 @@ from fluvial.base.archive.locations import storage_at
 from fluvial.base.archive.reader import ArchiveError, archived_files, read_archive
 from fluvial.base.archive.writer import PartitionWriter
 from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas, load_schema
-from fluvial.base.formats.columnar.columns import doubles
 from fluvial.base.formats.record_batches import parse, walk
-from fluvial.pipelines.shipped import SENSOR_MINUTE
+from fluvial.base.transport.publisher import ProducerRecord
 from support.record_batches import Rec, build
-from support.running_sink import CATALOG, SCHEMA_ID, encoded, fetched, minute_changes, minute_columns
+from support.running_sink import CATALOG, SCHEMA_ID, SENSOR_MINUTE, fetched, minute_changes
 
 READING = load_schema("fluvial.iot.SensorReading")
 AT = 1_767_225_600_123
@@ -148,56 +146,20 @@ def test_columns_of_a_newer_schema_are_visible(tmp_path: Path) -> None:
     assert found.fetchall() == [(None,), (0.5,)]
 
 
-def test_quantiles_of_decoded_results_are_within_their_bounds() -> None:
-    columns = minute_columns([("s", 0, 16.86, 0, 1)]) | {"p95": doubles([16.95])}
+def test_results_are_archived_with_their_deletions_and_not_mixed_with_others(tmp_path: Path) -> None:
     topic = SENSOR_MINUTE.result_topic
+    changes = minute_changes([(("s", AT, 1.5, 0, 1), False), (("s", AT, 1.5, 0, 2), True)])
+    records = fetched(topic, [*changes, ProducerRecord(b"k", b"rubbish")])
     schema = CATALOG.schema_of(topic)
-    raw = build([Rec(0, 1_000, b"k", encoded(topic, columns)[0]), Rec(1, 1_000, b"k", b"rubbish")])
-    records = parse(topic, 0, 0, raw, walk(raw), np.arange(1), 2)
-    schemas = StaticSchemas({SCHEMA_ID: schema})
-    for aggregates, p95 in ((SENSOR_MINUTE.aggregates, 16.86), ((), 16.95)):
-        rows = event_row_format(schema, schemas, aggregates).make(records, np.zeros(2, np.bool_))
-        assert rows["p95"].to_pylist() == [p95, None]
-        assert rows["max"].to_pylist() == [16.86, None]
-
-
-def test_documented_query_returns_corrected_rows_and_no_deleted_ones(tmp_path: Path) -> None:
-    # Odd offsets are final. Every sensor's first row comes again at the end, as after a restart of the worker.
-    first_rows = [((sensor, AT, 1.0, 0, 1), False) for sensor in ("corrected", "deleted", "tied", "returned")]
-    changes = [
-        (("corrected", AT, 2.0, 0, 3), False),
-        (("deleted", AT, 0.0, 0, 3), True),
-        (("tied", AT, 0.0, 0, 1), True),
-        (("returned", AT, 0.0, 0, 3), True),
-        (("returned", AT, 3.0, 1, 1), False),
-    ]
-    topic = SENSOR_MINUTE.result_topic
-    records = fetched(topic, minute_changes([*first_rows, *changes, *first_rows]))
-    schema = CATALOG.schema_of(topic)
-    row_format = result_row_format(schema, StaticSchemas({SCHEMA_ID: schema}), SENSOR_MINUTE.aggregates)
-    writer = PartitionWriter(tmp_path, topic, 0, rows=row_format)
-    writer.begin(0)
-    writer.write(records, np.zeros(len(records), np.bool_))
-    writer.finish_file()
-    page = (Path(__file__).parents[4] / "docs" / "reference" / "results.md").read_text()
-    [query] = re.findall(r"```sql\n([^`]*QUALIFY final[^`]*)```", page)
-    rows = duckdb.sql(query.replace("/srv/results/topic=fluvial.sensor_hour", str(tmp_path)))
-    assert sorted(rows.select("sensor_id, mean").fetchall()) == [("corrected", 2.0), ("returned", 3.0)]
-
-
-def test_final_rows_are_archived_and_not_mixed_with_others(tmp_path: Path) -> None:
-    topic = SENSOR_MINUTE.result_topic
-    values = encoded(topic, minute_columns([("s", AT, 1.5, 0, offset) for offset in range(4)]))  # every second is final
-    raw = build([Rec(i, 1_000, b"k", value) for i, value in enumerate([*values, b"rubbish"])])
-    records = parse(topic, 0, 0, raw, walk(raw), np.arange(1), 5)
-    schema = CATALOG.schema_of(topic)
-    rows = result_row_format(schema, StaticSchemas({SCHEMA_ID: schema}), SENSOR_MINUTE.aggregates)
+    rows = result_row_format(schema, StaticSchemas({SCHEMA_ID: schema}))
     writer = PartitionWriter(tmp_path, topic, 0, rows=rows)
     writer.begin(0)
-    writer.write(records, np.zeros(5, np.bool_))
+    writer.write(records, np.zeros(3, np.bool_))
     writer.finish_file()
-    found = duckdb.sql(f"SELECT source_offset, count, decode_error IS NULL FROM '{tmp_path}/**/*.parquet'").fetchall()
-    assert found == [(1, 2, True), (3, 4, True), (None, None, False)]
+    found = duckdb.sql(
+        f"SELECT source_offset, fluvial_deleted, decode_error IS NULL FROM '{tmp_path}/**/*.parquet'"
+    ).fetchall()
+    assert found == [(1, False, True), (2, True, True), (None, False, False)]
     with pytest.raises(ArchiveError, match="contains results, not events"):
         PartitionWriter(tmp_path, topic, 0, rows=event_row_format(schema, StaticSchemas({SCHEMA_ID: schema})))
 

@@ -231,13 +231,11 @@ async def test_row_groups_are_written_early_if_memory_is_short(
 def test_results_are_archived_where_queries_refer_to(
     tmp_path: Path, log: Log, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    declared = tmp_path / "declared.py"
+    declared = tmp_path / "declared.sql"
     declared.write_text(
-        "from dataclasses import replace\n"
-        "from fluvial import Declaration\n"
-        "from fluvial.pipelines.shipped import SENSOR_HOUR as HOUR\n"
-        "table = replace(HOUR.table, name='room_hour', retention_days=365)\n"
-        "DECLARATION = Declaration((replace(HOUR, table=table),))\n"
+        "CREATE TABLE rooms (sensor_id TEXT NOT NULL, seen TIMESTAMPTZ NOT NULL) WITH (key = 'sensor_id', time = 'seen');"
+        "CREATE MATERIALIZED VIEW room_hour WITH (retention = '365 days') AS "
+        "SELECT sensor_id, date_trunc('hour', seen) AS window_start, count(*) AS n FROM rooms GROUP BY ALL"
     )
     monkeypatch.setenv("FLUVIAL_WORKER__DECLARATIONS", str(declared))
     with pytest.raises(SystemExit):

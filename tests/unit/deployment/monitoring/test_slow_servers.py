@@ -8,9 +8,10 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from fluvial.base.transport.admin import probe_kafka
-from fluvial.deployment.monitoring import pipeline, server_requests, servers
+from fluvial.deployment.monitoring import observer as observing
+from fluvial.deployment.monitoring import server_requests, servers
 from fluvial.deployment.monitoring.observations import Inspection, ServerView
-from fluvial.deployment.monitoring.pipeline import GroupState, KafkaState, PipelineObserver
+from fluvial.deployment.monitoring.observer import DeploymentObserver, GroupState, KafkaState
 from fluvial.deployment.monitoring.servers import Unreachable
 from fluvial.operations import doctor
 from fluvial.settings import Settings
@@ -52,16 +53,16 @@ def test_doctor_only_warns_of_a_server_that_answers_late(monkeypatch):
 def test_the_last_lag_stays_while_kafka_is_slow(monkeypatch, missing, max_silence_seconds, state):
     settings = Settings()
     groups = dict.fromkeys([settings.worker.group, settings.sink.group], GroupState("stable", 1, {}))
-    facts = KafkaState(1, {("iot.readings", 0): 0}, {("iot.readings", 0): 7}, {}, groups, {})
+    facts = KafkaState(1, {("minutes", 0): 0}, {("minutes", 0): 7}, {}, groups, {})
     may_answer = Event()
-    monkeypatch.setattr(pipeline, "KafkaObserver", mock.Mock())
-    monkeypatch.setattr(pipeline.Inspector, "inspect", lambda *_, **__: Inspection())
-    monkeypatch.setattr(PipelineObserver, "_read_kafka", lambda _: may_answer.wait(60) and facts)
+    monkeypatch.setattr(observing, "KafkaObserver", mock.Mock())
+    monkeypatch.setattr(observing.Inspector, "inspect", lambda *_, **__: Inspection())
+    monkeypatch.setattr(DeploymentObserver, "_read_kafka", lambda _: may_answer.wait(60) and facts)
     for name in ("registry", "cassandra"):
-        monkeypatch.setattr(PipelineObserver, f"_query_{name}", mock.Mock(return_value=ServerView(name, True, "")))
+        monkeypatch.setattr(DeploymentObserver, f"_query_{name}", mock.Mock(return_value=ServerView(name, True, "")))
     monkeypatch.setattr(server_requests, "unreachable", lambda *_: missing)
     monkeypatch.setattr(server_requests, "MAX_SILENCE_SECONDS", max_silence_seconds)
-    with closing(PipelineObserver(settings, CATALOG)) as observer:
+    with closing(DeploymentObserver(settings, CATALOG)) as observer:
         may_answer.set()
         observer.observe()
         may_answer.clear()

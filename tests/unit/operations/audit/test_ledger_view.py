@@ -6,74 +6,64 @@ import pytest
 
 from fluvial.base.diagnostics.progress import ProgressMeter, format_duration
 from fluvial.cli.audit import _table
-from fluvial.deployment.ledger.balance import LedgerLine, LogAccount, SideTopicCount, check_account, compare_with_oracle
+from fluvial.deployment.ledger.balance import DeadLetterCount, LedgerLine, LogAccount, check_account
 
 LEDGER = LedgerLine(
-    "readings", 0, "minute", 100, 120, records=95, ticks=5, aggregated=80, duplicates=4, late=4, dead_lettered=2
+    "readings", 0, "minute", 100, 120, records=95, marks=5, aggregated=80, duplicates=8, dead_lettered=2
 )
 LOG = LogAccount(begin=0, end=120, covered=100, present=95)
-LATE = SideTopicCount("readings.late", 4, cut=False)
-DEAD = SideTopicCount("readings.dead-letter", 2, cut=False)
+DEAD = DeadLetterCount("readings.dead-letter", 2, cut=False)
 PLACE = ("readings", 0, "minute")
 
 
 def test_correct_ledger_has_no_problems_but_notes_gaps() -> None:
-    line = check_account(PLACE, LEDGER, LOG, LATE, DEAD)
+    line = check_account(PLACE, LEDGER, LOG, DEAD)
     assert line.problems == ()
     assert line.notes == ("5 offsets hold no record (transaction markers, compaction)",)
     assert line.waiting == 20
 
 
 @pytest.mark.parametrize(
-    ("ledger", "log", "late", "dead", "words"),
+    ("ledger", "log", "dead", "words"),
     [
-        ({"late": 3}, {}, {"records": 3}, {}, "1 of 95 records read have no outcome"),
-        ({"aggregated": 82}, {}, {}, {}, "2 more outcomes than the 95 records read"),
-        ({"records": 94, "ticks": 4}, {}, {}, {}, "1 of the log's 95 records were not counted"),
-        ({"records": 96, "ticks": 6}, {}, {}, {}, "1 more records were counted than the log has (95)"),
-        ({}, {}, {"records": 3}, {}, "1 of 4 late events are not in readings.late"),
-        ({}, {}, {"records": 6}, {}, "readings.late contains 6 late events, the ledger counts 4"),
-        ({}, {}, {"records": 5, "cut": True}, {}, "readings.late contains 5 late events, the ledger counts 4"),
-        ({}, {}, {}, {"records": 0}, "2 of 2 dead letters are not in readings.dead-letter"),
-        ({}, {"end": 60}, {}, {}, "covers offset 100, but the log ends at 60. If the topic was recreated"),
-        ({}, {"begin": 110, "present": 0}, {}, {}, "10 offsets were deleted from the log before they were read"),
+        ({"duplicates": 7}, {}, {}, "1 of 95 records read have no outcome"),
+        ({"aggregated": 82}, {}, {}, "2 more outcomes than the 95 records read"),
+        ({"records": 94, "marks": 4}, {}, {}, "1 of the log's 95 records were not counted"),
+        ({"records": 96, "marks": 6}, {}, {}, "1 more records were counted than the log has (95)"),
+        ({}, {}, {"records": 0}, "2 of 2 dead letters are not in readings.dead-letter"),
+        ({}, {}, {"records": 3, "cut": True}, "readings.dead-letter contains 3 dead letters, the ledger counts 2"),
+        ({}, {"end": 60}, {}, "covers offset 100, but the log ends at 60. If the topic was recreated"),
+        ({}, {"begin": 110, "present": 0}, {}, "10 offsets were deleted from the log before they were read"),
     ],
 )
 def test_each_inconsistency_is_reported(
-    ledger: dict[str, int], log: dict[str, int], late: dict[str, int], dead: dict[str, int], words: str
+    ledger: dict[str, int], log: dict[str, int], dead: dict[str, int], words: str
 ) -> None:
-    line = check_account(
-        PLACE, replace(LEDGER, **ledger), replace(LOG, **log), replace(LATE, **late), replace(DEAD, **dead)
-    )
+    line = check_account(PLACE, replace(LEDGER, **ledger), replace(LOG, **log), replace(DEAD, **dead))
     assert len(line.problems) == 1
     assert words in line.problems[0]
 
 
 def test_deleted_records_are_no_problem() -> None:
     cut = replace(LOG, begin=40, present=55)
-    line = check_account(PLACE, LEDGER, cut, replace(LATE, records=1, cut=True), replace(DEAD, records=0, cut=True))
+    line = check_account(PLACE, LEDGER, cut, replace(DEAD, records=0, cut=True))
     assert line.problems == ()
-    assert [note.partition(" ")[0] for note in line.notes] == ["the", "5", "readings.late", "readings.dead-letter"]
-    too_few = check_account(PLACE, replace(LEDGER, records=50, ticks=0, aggregated=40), cut, LATE, DEAD)
+    assert [note.partition(" ")[0] for note in line.notes] == ["the", "5", "readings.dead-letter"]
+    too_few = check_account(PLACE, replace(LEDGER, records=50, marks=0, aggregated=40), cut, DEAD)
     assert too_few.problems == ("5 of the log's 55 records were not counted",)
 
 
 def test_dead_letters_of_older_generations_are_no_problem() -> None:
-    assert check_account(PLACE, LEDGER, LOG, LATE, replace(DEAD, records=5)).problems
-    assert check_account(PLACE, LEDGER, LOG, LATE, replace(DEAD, records=5, shared=True)).problems == ()
-    assert check_account(PLACE, LEDGER, LOG, LATE, replace(DEAD, records=1, shared=True)).problems
+    assert check_account(PLACE, LEDGER, LOG, replace(DEAD, records=5)).problems
+    assert check_account(PLACE, LEDGER, LOG, replace(DEAD, records=5, shared=True)).problems == ()
+    assert check_account(PLACE, LEDGER, LOG, replace(DEAD, records=1, shared=True)).problems
 
 
 def test_partition_without_checkpoint_is_waiting_or_empty() -> None:
     nothing = replace(LOG, covered=0, present=0)
-    assert check_account(PLACE, None, nothing, LATE, DEAD).notes == ("nothing read yet",)
-    assert check_account(PLACE, None, nothing, LATE, DEAD).waiting == 120
-    assert check_account(PLACE, None, replace(nothing, end=0), LATE, DEAD).notes == ("empty",)
-
-
-def test_recomputed_ledger_is_compared_by_outcome() -> None:
-    assert compare_with_oracle(LEDGER, {"records": 95, "late": 4}) == []
-    assert compare_with_oracle(LEDGER, {"dead_lettered": 3}) == ["dead-lettered: the ledger has 2, the recomputation 3"]
+    assert check_account(PLACE, None, nothing, DEAD).notes == ("nothing read yet",)
+    assert check_account(PLACE, None, nothing, DEAD).waiting == 120
+    assert check_account(PLACE, None, replace(nothing, end=0), DEAD).notes == ("empty",)
 
 
 def test_meter_reports_rate_and_remaining_time() -> None:
@@ -102,7 +92,7 @@ def test_durations_are_rounded_to_readable_units() -> None:
 
 def test_ledger_table_aligns_its_topics(capsys: pytest.CaptureFixture[str]) -> None:
     counts = {"covered": 1, "end": 1, "records": 1, "aggregated": 1}
-    counts |= {"ticks": 0, "duplicates": 0, "late": 0, "dead_lettered": 0}
+    counts |= {"marks": 0, "duplicates": 0, "dead_lettered": 0}
     _table([LedgerLine("events", 0, name, **counts) for name in ("day", "sensor_minute")], by_partition=False)
     header, *rows = capsys.readouterr().out.splitlines()
     assert [row.index("events") for row in rows] == [header.index("TOPIC")] * 2

@@ -1,6 +1,5 @@
 """Erasing an id: its records are found by key, ignored from then on, and pseudonyms count as the same id."""
 
-from datetime import date
 from pathlib import Path
 
 import numpy as np
@@ -8,21 +7,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fluvial import Declaration
 from fluvial.base.formats.columnar.columns import longs, spans_from_strings, string_lists
-from fluvial.base.formats.columnar.records import EventColumns
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.record_batches import parse, readable, walk
-from fluvial.base.transport.erased import ErasedWindows, _packed, _unpacked, erased_rows, without_erased
+from fluvial.base.transport.erased import _packed, _unpacked, without_erased
 from fluvial.errors import SettingsError
-from fluvial.operations.erase import Erasure, ErasureError
+from fluvial.operations.erase import ErasureError
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
+from fluvial.operations.erase.id_fields import require_id_field
 from fluvial.operations.erase.remaining import deletion_date
-from fluvial.operations.erase.tables import ExpectedRows
 from fluvial.operations.erase.topics import has_id, rows_with_key, searched_topics
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.producers.convert.privacy import pseudonym_keys, stored_ids
 from fluvial.settings import GatewaySettings, KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
+from support.built_in_topics import SQL, built_in_catalog
 from support.record_batches import Rec, build
 
 
@@ -65,53 +64,22 @@ def test_authors_are_found_by_their_original_id_with_all_pseudonym_keys(tmp_path
 
 
 def test_unknown_field_is_reported_with_the_known_ones() -> None:
-    with pytest.raises(ErasureError, match="no event topic has the record key site") as e:
-        Erasure(Settings(), Catalog([DECLARATION]), "site", "x")
-    assert e.value.hint == "record keys are author_id, sensor_id"
+    with pytest.raises(ErasureError, match="no table has the column town") as e:
+        require_id_field(built_in_catalog(), "town")
+    assert {"author_id,", "sensor_id,"} <= set(e.value.hint.split())
 
 
 def test_topics_with_the_field_are_searched_under_their_full_names() -> None:
-    catalog = Catalog([DECLARATION], KafkaSettings(topic_prefix="x-"))
+    catalog = Catalog([Declaration.from_sql(SQL)], KafkaSettings(topic_prefix="x-"))
     names = {topic.name for topic in searched_topics(catalog, "author_id")}
-    assert names >= {"x-social.posts.late", "x-social.deletions", "x-fluvial.posts-by-hashtag.dead-letter"}
-    assert names.isdisjoint({"x-iot.readings", "x-fluvial.network_minute", "x-fluvial.hashtag-counts"})
+    assert names >= {"x-social.posts", "x-social.deletions", "x-social.posts.dead-letter"}
+    assert names.isdisjoint({"x-iot.readings", "x-fluvial.sensor_ids", "x-fluvial.post_ids"})
 
 
 def test_ids_are_found_in_integers_and_lists() -> None:
     assert has_id(longs([17, 170, -17]), [b"17", b"ada", b"9" * 30]).tolist() == [True, False, False]
     lists = string_lists([[], ["bob", "ada"], [], ["adam"], ["ada"]])
     assert has_id(lists, [b"ada"]).tolist() == [False, True, False, False, True]
-
-
-def test_windows_without_a_row_are_found_by_their_events() -> None:
-    """A worker may publish their first row only after the erasure."""
-    at = 1_709_294_400_000 + 90_000  # 2024-03-01T12:01:30Z
-    texts = {"sensor_id": "s1", "metric": "m", "site": "north"}
-    columns = {name: spans_from_strings([text]) for name, text in texts.items()} | {"event_time": longs([at])}
-    expected = ExpectedRows("sensor_id")
-    for pipeline in Catalog([DECLARATION]).select("sensor_minute,sensor_hour,site_day"):
-        expected.add(pipeline, columns, np.arange(1), "event_time")
-    day = date(2024, 3, 1)
-    assert expected.keys == {
-        "sensor_minute": {("s1", "m", day)},
-        "sensor_hour": {("s1", "m", day)},  # the first day of the month
-        "site_day": {("north", day, at // DAY_MS * DAY_MS, "s1", "m")},
-    }
-
-
-def test_later_windows_and_generations_of_an_erased_id_are_kept() -> None:
-    windows = ErasedWindows.of("sensor_id", [b"s1"], until_ms=100, generation=2)
-    columns = {
-        "sensor_id": spans_from_strings(["s1", "s1", "s1", "s2"]),
-        "window_start": longs([100, 101, 100, 100]),
-        "generation": longs([2, 2, 3, 2]),
-    }
-    assert erased_rows(EventColumns(columns, np.ones(4, np.bool_), ()), [windows]).tolist() == [
-        True,
-        False,
-        False,
-        False,
-    ]
 
 
 @pytest.mark.parametrize(

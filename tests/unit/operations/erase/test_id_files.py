@@ -16,12 +16,11 @@ from fluvial.operations.erase import Erasure, ErasureError
 from fluvial.operations.erase.id_files import read_id_file
 from fluvial.operations.erase.run import MAX_STORED_IDS
 from fluvial.operations.erase.topics import Subject
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.producers.files.events import MAX_EVENT_BYTES
 from fluvial.settings import Settings
-from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages import marks
 from fluvial.stream_apps.views.messages.marks import ErasureMark
+from support.built_in_topics import built_in_catalog
 
 
 def as_parquet(columns):
@@ -112,7 +111,7 @@ def test_most_ids_fit_into_one_record_and_more_are_refused():
     ids = [f"s{number}" for number in range(MAX_STORED_IDS)]
     assert len(ErasureMark.of("sensor_id", ids).to_json()) < MAX_EVENT_BYTES
     with pytest.raises(ErasureError, match="at most 20,000 ids"):
-        Erasure(Settings(), Catalog([DECLARATION]), "sensor_id", [*ids, "one more"])
+        Erasure(Settings(), built_in_catalog(), "sensor_id", [*ids, "one more"])
 
 
 def test_mark_with_many_ids_hashes_few_other_values(monkeypatch):

@@ -1,7 +1,5 @@
 """Which records of a view an erasure outdates, and which computed values count as an id."""
 
-from dataclasses import replace
-
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -9,9 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fluvial import Declaration
-from fluvial.base.archive.erased_values import redact_values
 from fluvial.base.results.layout import ViewLayout
-from fluvial.base.transport.erased import ErasedWindows
 from fluvial.base.transport.offset_bitmaps import BLOCK_OFFSETS, OffsetBitmaps
 from fluvial.operations.erase.topics import Subject
 from fluvial.operations.erase.views.history import _COLUMNS, _KAFKA, open_history
@@ -91,15 +87,3 @@ def test_computed_texts_name_an_id_only_as_a_word():
     number = Subject("who", frozenset({"17"}))
     assert number.owns_row(b'{"who": "17"}')
     assert not number.owns_row(b'{"who": "170", "cents": "17"}')
-
-
-def test_values_are_redacted_in_lists_and_numbers_of_earlier_windows():
-    columns = {
-        "window_start": pa.array([0, 1_000, 2_000], pa.timestamp("us", "UTC")),
-        "top": pa.array([None, ["1", "17"], ["17"]]),
-        "last": pa.array([17, 1, 17]),
-    }
-    erased = [replace(ErasedWindows.of(name, [b"17"], 1, 0), part="values") for name in ("top", "last", "dropped")]
-    redacted = redact_values(columns, erased)
-    assert redacted["top"].to_pylist() == [None, ["1", "(erased)"], ["17"]]
-    assert redacted["last"].to_pylist() == [None, 1, 17]

@@ -2,14 +2,11 @@
 
 from unittest import mock
 
-import pytest
-
 from fluvial import Declaration
 from fluvial.base.formats.division import Division
-from fluvial.operations.erase import Erasure, remaining, run
+from fluvial.operations.erase import Erasure, remaining
 from fluvial.settings import Clients, Settings
 from fluvial.stream_apps.plan.graph import Catalog
-from support.stages import Stages
 
 SQL = """
 CREATE TABLE customers (name VARCHAR PRIMARY KEY, city VARCHAR);
@@ -17,17 +14,13 @@ CREATE MATERIALIZED VIEW cities AS SELECT name, city FROM customers;
 """
 
 
-@pytest.mark.parametrize("left_out_pipelines", [[], ["visits"]])
-def test_changing_tables_and_left_out_pipelines_are_listed(left_out_pipelines, monkeypatch):
+def test_changing_tables_and_legacy_topics_are_listed(monkeypatch):
     declaration = Declaration.from_sql(SQL)
-    snapshot = Stages(declaration).new("customers").state()
-    snapshot["components"] |= {name: {} for name in left_out_pipelines}
-    checkpoints = mock.Mock(complete=lambda: [mock.Mock(manifest=mock.Mock(values=snapshot))])
-    monkeypatch.setattr(run, "read_all_checkpoints", lambda settings: [checkpoints])
     admin = mock.Mock(topic_config=lambda topic: {"retention.ms": "604800000"})  # as 0.3 has created it
     monkeypatch.setattr(remaining.KafkaAdmin, "connect", lambda kafka: admin)
     erasure = Erasure(Settings().with_clients(Clients(wall_clock=lambda: 0.0)), Catalog([declaration]), "name", "ada")
     erasure._topics_with_id.add("customers")
+    erasure._existing_topics = frozenset({"customers", "customers.late"})
     task_topic = Division(number=1, tasks=2).name_task_topic("customers")
     monkeypatch.setattr(
         erasure._views, "remaining", lambda _: [remaining.Remaining(task_topic, remaining.INDEFINITELY)]
@@ -37,9 +30,8 @@ def test_changing_tables_and_left_out_pipelines_are_listed(left_out_pipelines, m
 
     until_trimmed = "1970-01-08, if workers run and all earlier records are stored"
     assert until_by_place.pop("customers") == until_by_place.pop(task_topic) == until_trimmed
-    assert list(until_by_place.values()) == [remaining.UNTIL_REDECLARED] * len(left_out_pipelines) + [
-        remaining.UNTIL_CLEARED
-    ]
+    assert until_by_place.pop("customers.late") == "1970-01-15"
+    assert list(until_by_place.values()) == [remaining.UNTIL_CLEARED]
 
 
 def test_copies_that_servers_make_by_themselves_are_listed():

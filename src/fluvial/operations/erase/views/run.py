@@ -50,6 +50,7 @@ from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows, r
 from fluvial.operations.erase.views.former_folders import list_former_folders
 from fluvial.operations.erase.views.frozen import delete_frozen_rows, list_frozen_remains
 from fluvial.operations.erase.views.history import erase_history, open_history
+from fluvial.operations.erase.views.joined_keys import find_joined_keys
 from fluvial.operations.erase.views.tables import SubjectView
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.settings import Settings
@@ -240,6 +241,14 @@ class ViewErasure:
             *(_FORMER_COPIES if self._marked else ()),
             *(list_former_folders(storage) if storage else ()),
             *self._unreached,
+            *(
+                Remaining(
+                    f"table {table}, whose {name} is joined with the id",
+                    f"you repeat this command with --key {name}=ID",
+                )
+                for view in self._catalog.views
+                for table, name in find_joined_keys(view, self._subject.field)
+            ),
             *(
                 Remaining(f"table {table.name} of worker group {group}", "you repeat this command with its settings")
                 for table in self._marked

@@ -6,12 +6,11 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
-from fluvial import Count, Declaration, Pipeline, Tumbling
+from fluvial import Declaration
 from fluvial.deployment.changes.views.rewriting import TableRewriter
-from fluvial.errors import DeletionError, PipelineError
+from fluvial.errors import DeletionError
 from fluvial.operations.audit.views.reference import ViewReference, list_rows
 from fluvial.operations.erase.views import deleted_events
-from fluvial.operations.writing.scripts import read_script
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
@@ -201,12 +200,3 @@ def test_history_of_deletions_is_bounded():
     assert len(history.deletions) == MAX_DELETION_SPANS
     assert history.with_deletion(1, 992).deletions == (DeletionSpan(0, 995),)
     assert TableHistory.from_json(history.to_json()) == history
-
-
-def test_table_that_a_pipeline_reads_is_refused():
-    tables = Declaration.from_sql(
-        "CREATE TABLE t (k TEXT NOT NULL, seen TIMESTAMPTZ NOT NULL) WITH (key = 'k', time = 'seen')"
-    )
-    pipeline = Pipeline("t", table="counts", key="k", window=Tumbling(60_000), aggregates={"n": Count()})
-    with pytest.raises(PipelineError, match="pipelines read t"):
-        read_script("DELETE FROM t", Catalog([tables, Declaration((pipeline,))]))

@@ -1,4 +1,4 @@
-"""The observed state of a pipeline: sums, lag, JSON and metrics."""
+"""The observed state of a deployment: sums, lag, JSON and metrics."""
 
 import json
 import time
@@ -8,18 +8,17 @@ from unittest import mock
 
 import pytest
 
-from fluvial.deployment.monitoring.pipeline import (
+from fluvial.deployment.monitoring.observer import (
+    DeploymentObserver,
+    DeploymentStatus,
     GroupState,
     KafkaState,
-    PipelineObserver,
-    PipelineView,
     ServerView,
-    WatermarkView,
     ledger_by_topic,
 )
 from fluvial.errors import FluvialError
-from fluvial.services.api import CachedPipelineView
-from fluvial.settings import CassandraSettings, Settings, SinkSettings
+from fluvial.services.api import CachedDeploymentStatus
+from fluvial.settings import CassandraSettings, Settings
 from fluvial.stream_apps.checkpoints.format import Manifest, encode_manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, manifest_key
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
@@ -28,54 +27,52 @@ from support.cql_nodes import HOSTS, cql_nodes
 from support.running_sink import CATALOG
 from support.unreachable import silent_port
 
-COUNTED = {"records": 10, "ticks": 1, "aggregated": 6, "duplicates": 1, "late": 1, "dead_lettered": 1, "skipped": 0}
+COUNTED = {"records": 10, "ticks": 1, "aggregated": 6, "duplicates": 2, "dead_lettered": 1, "skipped": 0}
 
 
 @pytest.fixture(autouse=True)
 def without_kafka(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its client would connect to the default address."""
-    monkeypatch.setattr("fluvial.deployment.monitoring.pipeline.KafkaObserver", mock.Mock())
+    monkeypatch.setattr("fluvial.deployment.monitoring.observer.KafkaObserver", mock.Mock())
 
 
 def manifest(offset: int, **changed: int) -> Manifest:
-    return Manifest(offset, {"ledger": {"minute": COUNTED | changed}, "newest_ms": 5, "components": {}}, {})
+    return Manifest(offset, {"ledger": {"minute": COUNTED | changed}, "components": {}}, {})
 
 
-def test_ledgers_are_summed_by_topic_and_pipeline() -> None:
+def test_ledgers_are_summed_by_topic_and_view() -> None:
     manifests = {StateId("t", 0, 0): manifest(10), StateId("t", 1, 0): manifest(10)}
     [line] = ledger_by_topic(manifests, {("t", 0): 10, ("t", 1): 15})
     assert (line.records, line.aggregated, line.behind, line.adds_up) == (20, 12, 5, True)
 
 
 def test_differences_of_two_partitions_do_not_cancel_each_other() -> None:
-    manifests = {StateId("t", 0, 0): manifest(10, late=2), StateId("t", 1, 0): manifest(10, late=0)}
+    manifests = {StateId("t", 0, 0): manifest(10, duplicates=3), StateId("t", 1, 0): manifest(10, duplicates=1)}
     [line] = ledger_by_topic(manifests, {})
-    assert line.records == line.ticks + line.aggregated + line.duplicates + line.late + line.dead_lettered
+    assert line.records == line.outcomes
     assert not line.adds_up
 
 
 def test_json_contains_times_in_rfc_3339() -> None:
     servers = (ServerView("kafka", True, "1 broker"),)
-    marks = (WatermarkView("t", 0, 0, 3.5), WatermarkView("t", 1, None, None), WatermarkView("t", 2, -(1 << 62), None))
-    view = PipelineView(1_764_000_000_123, None, servers, (), (), (), marks, (), (), ())
+    view = DeploymentStatus(1_764_000_000_123, None, servers)
     document = json.loads(json.dumps(view.as_dict()))
     assert document["ok"]
     assert document["at"] == "2025-11-24T16:00:00.123Z"
-    assert [m["watermark"] for m in document["watermarks"]] == ["1970-01-01T00:00:00.000Z", None, None]
 
 
 @pytest.mark.slow
 def test_hanging_cassandra_is_reported_as_down(monkeypatch: pytest.MonkeyPatch) -> None:
     """The driver itself considers such a node as up for 20 seconds."""
 
-    def down(_: PipelineObserver) -> None:
+    def down(_: DeploymentObserver) -> None:
         raise FluvialError("not started")
 
-    monkeypatch.setattr(PipelineObserver, "_query_kafka", down)
-    monkeypatch.setattr(PipelineObserver, "_query_registry", down)
+    monkeypatch.setattr(DeploymentObserver, "_query_kafka", down)
+    monkeypatch.setattr(DeploymentObserver, "_query_registry", down)
     monkeypatch.setattr("fluvial.base.cassandra.ANSWER_SECONDS", 0.5)
     with cql_nodes() as nodes:
-        observer = PipelineObserver(Settings(cassandra=nodes.settings), CATALOG)
+        observer = DeploymentObserver(Settings(cassandra=nodes.settings), CATALOG)
         seen = []
         for hanging in ([], HOSTS[:1], HOSTS, []):
             nodes.hanging = set(hanging)
@@ -85,7 +82,7 @@ def test_hanging_cassandra_is_reported_as_down(monkeypatch: pytest.MonkeyPatch) 
     assert seen[2].told == "Cassandra does not answer: no response in time"
     with silent_port() as port:
         monkeypatch.setattr("fluvial.deployment.monitoring.servers.ANSWER_TIMEOUT_SECONDS", 0.2)
-        observer = PipelineObserver(Settings(cassandra=CassandraSettings(port=port)), CATALOG)
+        observer = DeploymentObserver(Settings(cassandra=CassandraSettings(port=port)), CATALOG)
         assert observer.observe().servers[2].told == "no answer within 0.2 s"
         observer.close()
 
@@ -97,7 +94,7 @@ def test_slow_observation_returns_the_previous_one_meanwhile() -> None:
         def observe(self) -> str:
             return looks.get(timeout=60)
 
-    looking = CachedPipelineView(Slow())  # type: ignore[arg-type]
+    looking = CachedDeploymentStatus(Slow())  # type: ignore[arg-type]
     looks.put("first")
     assert looking() == "first"
     looking._until = 0.0
@@ -108,12 +105,6 @@ def test_slow_observation_returns_the_previous_one_meanwhile() -> None:
         assert looking() == "first"
         looks.put("second")
         assert second.result(60) == "second"
-
-
-def test_sink_group_includes_raw_readings_if_enabled() -> None:
-    looking = PipelineObserver(Settings(sink=SinkSettings(raw_readings=True)), CATALOG)
-    looking.close()
-    assert "iot.readings" in looking._reads["fluvial-sink"]
 
 
 def test_lag_excludes_deleted_records() -> None:
@@ -137,41 +128,38 @@ def test_checkpoints_are_read_from_the_previous_end() -> None:
     assert [spans[1][0] for spans in asked] == [0, 0, 1]
 
 
-def test_pipeline_metrics_are_documented() -> None:
+def test_status_metrics_are_documented() -> None:
     from fluvial.base.diagnostics.metrics import ServiceCollector
-    from fluvial.deployment.monitoring.pipeline import (
+    from fluvial.deployment.monitoring.observer import (
         GroupView,
         PartitionLag,
         SideTopicsView,
         TopicView,
-        pipeline_metrics,
+        status_metrics,
     )
     from support.metrics_port import undocumented_metrics
 
     manifests = ledger_by_topic(
-        {StateId("t", 0, 0): manifest(10, late=2), StateId("t", 1, 0): manifest(10, late=0)}, {}
+        {StateId("t", 0, 0): manifest(10, duplicates=3), StateId("t", 1, 0): manifest(10, duplicates=1)}, {}
     )
     lag = PartitionLag(0, 3, 10, 7, 1.5)
-    group = GroupView("g", "worker", "stable", 1, "t", 7, 1.5, 4.0, None, (lag,))
+    group = GroupView("g", "worker", "stable", 1, "t", 7, 1.5, None, (lag,))
     topic = TopicView("t", "events", (10,), 10, None, 2)
-    marks = (WatermarkView("t", 0, 5_000, 4.0), WatermarkView("t", 1, None, None))
-    view = PipelineView(
+    view = DeploymentStatus(
         0,
         None,
         (ServerView("kafka", False, "gone"),),
         (),
         (topic,),
         (group,),
-        marks,
         tuple(manifests),
-        (SideTopicsView("t", 3, 4),),
+        (SideTopicsView("t", 4),),
         (),
     )
-    samples = [s for f in ServiceCollector(lambda: pipeline_metrics(view)).collect() for s in f.samples]
+    samples = [s for f in ServiceCollector(lambda: status_metrics(view)).collect() for s in f.samples]
     assert undocumented_metrics(samples) == set()
     found = {(s.name, *s.labels.values()): s.value for s in samples}
     assert found["fluvial_server_up", "kafka"] == 0
     assert found["fluvial_ledger_difference", "t", "minute"] == 1
     assert found["kafka_consumergroup_group_lag", "g", "t", "0"] == 7
-    assert found["fluvial_event_time_lag_seconds", "t"] == 4
     assert found["fluvial_set_aside_records", "t", "dead-letter"] == 4
