@@ -112,7 +112,7 @@ def test_views_keep_only_their_current_rows(cluster_settings, tmp_path):
             return [run(*question, "--format", "json").out for question in questions]
 
         assert all(map(find_secrets, [*ask_commands(), *(read_stream(api, name) for name in NAMES)]))
-        run("erase", "--key", "customer=lovelace", "--archive=named", "--archive=raw", "--yes").out
+        output = run("erase", "--key", "customer=lovelace", "--archive=named", "--archive=raw", "--yes").out
 
         alerts, series, dead_letters = ask_commands()
         assert not find_secrets([alerts, series, dead_letters, read_files(views, "named")])
@@ -180,7 +180,7 @@ def test_aggregates_of_pipelines_lose_the_id(cluster_settings, tmp_path):
         assert find_secrets(read_files(views, "named"))
         expire(views, "orders")
 
-        output = run("erase", "--key", "customer=lovelace", "--archive=named", "--yes")
+        run("erase", "--key", "customer=lovelace", "--archive=named", "--yes")
         run("archive", "--results=hours", "--to", "later")
         with served_api(views.settings) as api:
             live_rows = [row for _, row in read_stream(api, "hours")]

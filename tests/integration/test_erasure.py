@@ -82,14 +82,13 @@ class Deployment:
 
     def topics_with(self, text: str) -> set[str]:
         kafka, needle = self.settings.kafka, text.encode()
-        names = {
+        return {
             topic
             for topic in self.topics()
             if any(
                 needle in (m.key() or b"") + (m.value() or b"") for m in read_to_end(kafka, topic, 1, first_offset=0)
             )
         }
-        return names
 
     def tables_with(self, text: str) -> set[str]:
         keyspace = self.settings.cassandra.keyspace

@@ -78,8 +78,8 @@ def check_ledger(settings: Settings, catalog: Catalog, event_counts: Mapping[str
     """
     lines, counted = [], Counter[str]()
     for entry in read_ledger(settings, catalog):
-        where = f"I4: {entry.pipeline} of {entry.topic}[{entry.partition}]"
-        counted[entry.pipeline] += entry.aggregated
+        where = f"I4: {entry.name} of {entry.topic}[{entry.partition}]"
+        counted[entry.name] += entry.aggregated
         if not entry.adds_up:
             lines.append(f"{where} does not add up: {entry}")
         if entry.covered != entry.end:
