@@ -15,9 +15,13 @@ from starlette.types import ASGIApp, Message
 
 from fluvial.base.diagnostics.metrics import new_registry
 from fluvial.base.formats.columnar.arrow import UTC_MS
-from fluvial.base.query import Page, Position, Query, QueryTable, TimeRange, key_text, resolve
+from fluvial.base.query import Page, Position, Query, QueryTable, TimeRange, key_text
 from fluvial.base.query.plan import NoAnswerError
 from fluvial.base.query.reader import schema_of
+from fluvial.base.query.tables import describe_view
+from fluvial.base.query.view_table import ViewQueryTable
+from fluvial.base.query.views.hints import ReadingHints, TimeGrid
+from fluvial.base.results.layout import Bucket, ViewLayout
 from fluvial.base.web.keys import ANONYMOUS_READER, Grant
 from fluvial.serving.api.access import NOTHING_BY_ID, AccessControl, SeriesById
 from fluvial.serving.api.app import api_app
@@ -30,22 +34,32 @@ BEGIN = datetime(2026, 3, 1, 12, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
 ROWS = "/v1/query"
 
-SENSOR_COLUMNS = (
-    ("sensor_id", "text"), ("metric", "text"), ("day", "date"), ("window_start", "timestamp"), ("window_end", "timestamp"),
-    ("count", "bigint"), ("mean", "double"), ("final", "boolean"),
-)  # fmt: skip
-SENSOR_MINUTE = QueryTable(
-    "k", "sensor_minute", (("sensor_id", "text"), ("metric", "text")), "day", "window_start", SENSOR_COLUMNS
+INSTANT = "TIMESTAMP WITH TIME ZONE"
+
+
+def view_table(
+    name: str, types: dict[str, str], key: str, bucket: Bucket | None, step: TimeGrid | None
+) -> ViewQueryTable:
+    """Return the table of a view with some SQL types, whose time is ``window_start``. ``key`` has names between spaces."""
+    time = "window_start" if bucket else None
+    layout = ViewLayout(name, tuple(types.items()), tuple(key.split()), time, bucket, 0)
+    return describe_view("k", name, layout, ReadingHints("window_start", step=step))
+
+
+SENSOR_TYPES = {
+    "sensor_id": "VARCHAR", "metric": "VARCHAR", "window_start": INSTANT, "window_end": INSTANT,
+    "count": "BIGINT", "mean": "DOUBLE", "final": "BOOLEAN",
+}  # fmt: skip
+MINUTES, HOURS = (TimeGrid(length_ms, window_ms=length_ms) for length_ms in (60_000, 3_600_000))
+SENSOR_MINUTE = view_table("sensor_minute", SENSOR_TYPES, "sensor_id metric", "day", MINUTES)
+SENSOR_HOUR = view_table("sensor_hour", SENSOR_TYPES, "sensor_id metric", "day", HOURS)
+HASHTAG = view_table(
+    "hashtag_minute",
+    {"network": "VARCHAR", "window_start": INSTANT, "hashtag": "VARCHAR", "count": "BIGINT", "top": "VARCHAR[]"},
+    "network",
+    "day",
+    MINUTES,
 )
-SENSOR_HOUR = QueryTable("k", "sensor_hour", SENSOR_MINUTE.key, "day", "window_start", SENSOR_COLUMNS)
-HASHTAG = QueryTable(
-    "k", "hashtag_minute", (("network", "text"),), "day", "window_start",
-    (
-        ("network", "text"), ("day", "date"), ("window_start", "timestamp"), ("hashtag", "text"), ("count", "bigint"),
-        ("top", "list<text>"),
-    ),
-    ("hashtag",),
-)  # fmt: skip
 ALERTS = QueryTable(
     "k", "alerts", (("rule", "text"),), "day", "window_start",
     (
@@ -62,14 +76,14 @@ def minute(sensor: str, at: int, *, mean: float = 1.5, final: bool = True, metri
     """Return a row of ``sensor_minute`` that starts ``at`` minutes after `BEGIN`."""
     start = BEGIN + at * MINUTE
     return {
-        "sensor_id": sensor, "metric": metric, "day": start.date(), "window_start": start, "window_end": start + MINUTE,
+        "sensor_id": sensor, "metric": metric, "window_start": start, "window_end": start + MINUTE,
         "count": at, "mean": mean, "final": final,
     }  # fmt: skip
 
 
 @dataclass
 class FakeReader:
-    """Reads rows from memory in Cassandra's order: by key, then by clustering columns."""
+    """Reads rows from memory by key and then by time."""
 
     rows: dict[str, list[Row]] = field(default_factory=dict)
     batch_rows: int = 7
@@ -82,20 +96,17 @@ class FakeReader:
         self._respond()
         return (ALERTS, HASHTAG, SENSOR_HOUR, SENSOR_MINUTE)
 
-    def finest(self, tables: Sequence[QueryTable], base: str, span: TimeRange, max_points: int) -> QueryTable:
-        self._respond()
-        return resolve(tables, base, span, max_points)
-
     def pages(self, query: Query, consistency: str | None) -> Iterator[Page]:
         self.consistencies.append(consistency)
         remaining = query.limit or 10**9
         try:
-            for key_index, batch_rows in self._batches(query):
+            for key_index, batch_rows, passed in self._batches(query):
                 self._respond()
                 rows = batch_rows[:remaining]
                 remaining -= len(rows)
                 self.read += len(rows)
-                last = tuple(rows[-1][c] for c in (query.table.time, *query.table.then))
+                # Like a real position, it is only as long as the table says, and JSON can hold it.
+                last = (rows[-1][query.table.time], passed + len(rows), 0)[: query.table.count_position_values(query)]
                 columns = {c: [r[c] for r in rows] for c in query.columns}
                 batch = pa.RecordBatch.from_pydict(columns, schema=schema_of(query))
                 yield Page(batch, Position(key_index, last), ((key_index, len(rows)),))
@@ -130,7 +141,8 @@ class FakeReader:
         if self.fails:
             raise NoAnswerError("Cassandra does not answer: NoHostAvailable 10.1.2.3", hint="secret")
 
-    def _batches(self, query: Query) -> Iterator[tuple[int, list[Row]]]:
+    def _batches(self, query: Query) -> Iterator[tuple[int, list[Row], int]]:
+        """Yield the number of a key, some of its rows, and how many of its rows precede these."""
         table = query.table
         for key_index, key in enumerate(query.keys):
             if query.after and key_index < query.after.key:
@@ -141,14 +153,9 @@ class FakeReader:
                 and query.range.begin <= r[table.time] < query.range.end
             ]  # fmt: skip
             rows.sort(key=lambda r: r[table.time], reverse=query.order == "newest")
-            for name in table.then:
-                rows.sort(key=lambda r, name=name: r[name], reverse=query.order == "oldest")  # type: ignore[misc]
-                rows.sort(key=lambda r: r[table.time], reverse=query.order == "newest")
-            if query.after and key_index == query.after.key:
-                positions = [tuple(r[c] for c in (table.time, *table.then)) for r in rows]
-                rows = rows[positions.index(query.after.row) + 1 :]
-            for at in range(0, len(rows), self.batch_rows):
-                yield key_index, rows[at : at + self.batch_rows]
+            first = query.after.row[1] if query.after and key_index == query.after.key else 0
+            for at in range(first, len(rows), self.batch_rows):
+                yield key_index, rows[at : at + self.batch_rows], at
 
 
 @dataclass
@@ -168,7 +175,7 @@ def create_api(
     requests_per_second: float = 0,
     clock: Clock | None = None,
     live: LiveHub | None = None,
-    pipeline: Callable[[], Any] | None = None,
+    status: Callable[[], Any] | None = None,
     max_in_flight: int = 50,
     private_metrics: bool = False,
     by_id: SeriesById = NOTHING_BY_ID,
@@ -191,7 +198,7 @@ def create_api(
         capacity=Capacity(pool, 8, max_in_flight),
         ready=ready,
         private_metrics=private_metrics,
-        pipeline=pipeline,
+        status=status,
         live=live,
         rules=lambda: ("hot", "silent"),
     )

@@ -1,4 +1,4 @@
-"""Visit every view of the page of a real deployment in Chromium."""
+"""Visit every tab of the page of a real deployment in Chromium."""
 
 import asyncio
 import threading
@@ -18,7 +18,7 @@ from support.page_layout import overflow_px
 from support.ports import PORTS
 from support.settings import configured
 
-SHOWN = ".readout tbody tr:visible, .ranking .item, .parts tbody tr, .fleet tbody tr, .result tbody tr"
+SHOWN = ".readout tbody tr:visible, .fleet tbody tr, .result tbody tr"
 
 
 @contextmanager
@@ -47,7 +47,7 @@ def served_api(settings: Settings) -> Iterator[str]:
 
 
 def check_page(settings: Settings, folder: Path) -> None:
-    """Require that each declared table shows its rows, and that no view has an error. Does nothing without Chromium.
+    """Require that each declared view shows its rows, and that no tab has an error. Does nothing without Chromium.
 
     The paths of the settings are relative to ``folder``.
     """
@@ -65,13 +65,13 @@ def check_page(settings: Settings, folder: Path) -> None:
         page.on("pageerror", lambda error: errors.append(str(error)))
         catalog = load_catalog(settings)
         expiring = [view.name for view in catalog.views if view.declared.retention_ms]
-        _visit_views(page, url, [result.name for result in catalog.select_results()], expiring)
+        _visit_views(page, url, [view.name for view in catalog.views], expiring)
         browser.close()
     assert errors == []
 
 
 def _visit_views(page: Page, url: str, tables: list[str], expiring: list[str]) -> None:
-    page.goto(f"{url}/?view=pipeline")
+    page.goto(f"{url}/?view=status")
     expect(page.locator(".node")).to_have_count(len(httpx.get(f"{url}/v1/declaration").json()["graph"]))
     for table in tables:
         page.locator(".node").get_by_role("link", name=table, exact=True).first.click()

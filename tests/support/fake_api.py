@@ -1,6 +1,6 @@
 """A fake `fluvial api` for tests of the page, with generated rows.
 
-It produces what real servers do not produce on demand: 10,000 series, 100,000 rows in one response, names that contain
+It produces what real servers do not produce on demand: 10,000 series, years of rows, names that contain
 markup, and errors.
 """
 
@@ -9,22 +9,37 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import lru_cache
 from mimetypes import guess_type
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from fluvial import AlertRule, Declaration, Threshold
+from fluvial import Declaration
 from fluvial.base.query import key_text
+from fluvial.base.query.tables import describe_view
 from fluvial.serving.api.declaration import describe_declaration
+from fluvial.serving.api.routes import describe_for_clients
 from fluvial.serving.page import HEADERS, INDEX, STATIC
 from fluvial.settings import settings_from
-from fluvial.stream_apps.plan.loading import load_catalog
-from support.fake_rows import DAY, HOUR, NEWEST, TABLES, alert_rows, iso, pipeline_view, rows_of, series_of, time_of
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.reading_hints import derive_hints
+from support.fake_rows import (
+    HOUR,
+    NEWEST,
+    OLDEST,
+    VIEWS,
+    Row,
+    alert_rows,
+    deployment_status,
+    generate_rows,
+    iso,
+    list_times,
+    series_of,
+)
 from support.http_server import Handler, http_server
 
 Params = dict[str, list[str]]
-Rows = dict[tuple[str, ...], list[dict[str, Any]]]
 # The API's default limit.
 PAGE_ROWS = 10_000
 
@@ -33,7 +48,7 @@ PAGE_ROWS = 10_000
 class FakeApi:
     """The URL, the received requests and the state of the API. ``failing`` maps paths to a (status, problem) response.
 
-    ``pipelines`` are the shipped ones that run, and ``views`` further declarations in SQL.
+    ``views`` is SQL, or a function that returns a declaration. If ``only`` names some of its views, the others do not run.
     ``statements`` are the bodies posted to /v1/sql, which returns ``result``.
     """
 
@@ -42,8 +57,8 @@ class FakeApi:
     failing: dict[str, tuple[int, dict[str, Any]]] = field(default_factory=dict)
     key: str = ""
     empty: bool = False
-    pipelines: str = ""
-    views: str = ""
+    views: str | Callable[[], Declaration] = VIEWS
+    only: str = ""
     statements: list[dict[str, Any]] = field(default_factory=list)
     result: dict[str, Any] = field(default_factory=dict)
     live: list[str] = field(default_factory=list)
@@ -133,79 +148,70 @@ def _handler(state: FakeApi) -> type[Handler]:
     return ApiHandler
 
 
-def _tables(state: FakeApi, params: Params) -> Any:
-    return {"tables": TABLES}
+@lru_cache
+def _plan(views: str | Callable[[], Declaration]) -> Catalog:
+    return Catalog([Declaration.from_sql(views) if isinstance(views, str) else views()])
 
 
 @lru_cache
-def declaration_of(pipelines: str, views: str = "") -> Any:
-    """Return what the real API says about some shipped pipelines, raw readings and an alert rule."""
-    settings = settings_from({"worker.pipelines": pipelines, "sink.raw_readings": not pipelines})
-    rule = AlertRule("too-warm", "sensor_minute", Threshold(above=24), column="mean")
-    declarations = [Declaration(alerts=rule), *([Declaration.from_sql(views)] if views else [])]
-    return describe_declaration(settings, load_catalog(settings, declarations)).model_dump(mode="json")
+def _describe_tables(views: str | Callable[[], Declaration]) -> dict[str, Row]:
+    tables = (describe_view("fluvial", view.name, view.layout, derive_hints(view)) for view in _plan(views).views)
+    return {table.name: describe_for_clients(table) for table in tables}
+
+
+@lru_cache
+def _describe_declaration(views: str | Callable[[], Declaration], only: str) -> Any:
+    return describe_declaration(settings_from({"worker.pipelines": only}), _plan(views)).model_dump(mode="json")
 
 
 @lru_cache(64)
-def _keys(table: str, prefix: str) -> list[list[str]]:
-    return [key for key in series_of(table) if key_text(key).startswith(prefix)]
+def _keys(views: str | Callable[[], Declaration], table: str, prefix: str) -> list[list[str]]:
+    return [key for key in series_of(_describe_tables(views)[table]) if key_text(key).startswith(prefix)]
 
 
 def _series(state: FakeApi, params: Params) -> Any:
-    prefix, limit = params.get("prefix", [""])[0], int(params.get("limit", ["100"])[0])
+    [name], [prefix], [limit] = params["table"], params.get("prefix", [""]), params.get("limit", ["100"])
     begin = int(params.get("cursor", ["0"])[0] or 0)
-    keys = [] if state.empty else _keys(params["table"][0], prefix)
-    page = keys[begin : begin + limit]
-    last = NEWEST // DAY * DAY if params["table"] == ["site_day"] else NEWEST // HOUR * HOUR
-    entries = [{"key": k, "first_seen": iso(NEWEST // DAY * DAY - 400 * DAY), "last_seen": iso(last)} for k in page]
-    return {"series": entries, "next": str(begin + limit) if begin + limit < len(keys) else None}
+    end = begin + int(limit)
+    keys = [["too-warm"]] if name == "alerts" else _keys(state.views, name, prefix)
+    keys = [] if state.empty else keys
+    hours = {"first_seen": iso(OLDEST), "last_seen": iso(NEWEST // HOUR * HOUR)}
+    if name != "alerts" and not _describe_tables(state.views)[name]["window_ms"]:
+        hours = dict.fromkeys(hours)
+    return {"series": [{"key": key, **hours} for key in keys[begin:end]], "next": str(end) if end < len(keys) else None}
 
 
 def _query(state: FakeApi, params: Params) -> Any:
-    table = params["table"][0]
-    params = {"from": [iso(0)], "to": [iso(2 * NEWEST)], **params}
-    begin, end = _ms(params["from"][0]), _ms(params["to"][0])
-    keys = [[unquote(part) for part in key.split(",")] for key in params["key"]]
-    newest_first = params.get("order", ["newest"])[0] == "newest"
-    found: Rows = {tuple(key): [] if state.empty else rows_of(table, tuple(key), begin, end) for key in keys}
-    if newest_first:
-        found = {key: rows[::-1] for key, rows in found.items()}
-    found, next_cursor = _page(
-        found, int(params.get("limit", [str(PAGE_ROWS)])[0]), int(params.get("cursor", ["0"])[0])
-    )
-    columns = [c for c in params.get("columns", [""])[0].split(",") if c]
-    response: dict[str, Any] = {"table": table, "from": params["from"][0], "to": params["to"][0], "next": next_cursor}
-    if params.get("format") == ["columns"]:
-        response["series"] = [
-            {"key": list(key), "columns": _columns(table, rows, columns)} for key, rows in found.items()
+    table = _describe_tables(state.views)[params["table"][0]]
+    asked = {"from": iso(0), "to": iso(2 * NEWEST), "limit": PAGE_ROWS, "cursor": 0, "order": "oldest", "columns": ""}
+    asked |= {name: values[0] for name, values in params.items()}
+    first, end, position = int(asked["cursor"]), int(asked["cursor"]) + int(asked["limit"]), 0
+    found = {}
+    for text in [] if state.empty else params.get("key", []):
+        key = tuple(map(unquote, text.split(",")))
+        times = list_times(table, key, _ms(asked["from"]), _ms(asked["to"]))[:: -1 if asked["order"] == "newest" else 1]
+        found[key] = list(generate_rows(table, key, times[max(0, first - position) : max(0, end - position)]))
+        position += len(times)
+    response = {
+        "table": table["name"],
+        "from": asked["from"],
+        "to": asked["to"],
+        "next": str(end) if end < position else None,
+    }
+    types = {column["name"]: column["type"] for column in table["columns"]}
+    names = asked["columns"].split(",") if asked["columns"] else list(types)
+    if asked.get("format") == "columns":
+        series = [
+            {"key": key, "columns": {name: [row[name] for row in rows] for name in names}}
+            for key, rows in found.items()
         ]
-    else:
-        times = {c["name"] for t in TABLES if t["name"] == table for c in t["columns"] if c["type"] == "timestamp"}
-        rows = [{**r, **{t: iso(r[t]) for t in times if t in r}} for rows in found.values() for r in rows]
-        response |= {"columns": list(rows[0]) if rows else [], "rows": rows}
-    return response
-
-
-def _page(found: Rows, limit: int, begin: int) -> tuple[Rows, str | None]:
-    """Return at most ``limit`` rows from position ``begin`` on, counted over all keys, and the next cursor."""
-    page: Rows = {}
-    position = 0
-    for key, rows in found.items():
-        part = rows[max(0, begin - position) : max(0, begin + limit - position)]
-        position += len(rows)
-        if part or not rows:
-            page[key] = part
-    return page, str(begin + limit) if begin + limit < position else None
-
-
-def _columns(table: str, rows: list[dict[str, Any]], columns: list[str]) -> dict[str, list[Any]]:
-    names = [time_of(table), *(columns or (rows[0] if rows else []))]
-    return {name: [row[name] for row in rows] for name in names}
+        return response | {"series": series}
+    rows = (row for of_key in found.values() for row in of_key)
+    shown = [{name: iso(row[name]) if types[name] == "timestamp" else row[name] for name in names} for row in rows]
+    return response | {"columns": names, "rows": shown}
 
 
 def _ms(text: str) -> int:
-    from datetime import datetime
-
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
@@ -215,11 +221,11 @@ def _alerts(state: FakeApi, params: Params) -> Any:
 
 
 RESPONSES: dict[str, Callable[[FakeApi, Params], Any]] = {
-    "/v1/declaration": lambda state, params: declaration_of(state.pipelines, state.views),
+    "/v1/declaration": lambda state, params: _describe_declaration(state.views, state.only),
     "/v1/sql": lambda state, params: state.result,
-    "/v1/tables": _tables,
+    "/v1/tables": lambda state, params: {"tables": list(_describe_tables(state.views).values())},
     "/v1/series": _series,
     "/v1/query": _query,
     "/v1/alerts": _alerts,
-    "/v1/status": lambda state, params: pipeline_view(),
+    "/v1/status": lambda state, params: deployment_status(),
 }

@@ -1,4 +1,4 @@
-"""Result tables in memory for SQL, random rows and statements for them, and what DuckDB returns over complete tables."""
+"""Views in memory for SQL, random rows and statements for them, and what DuckDB returns over complete tables."""
 
 import itertools
 import random
@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from functools import cache
-from pathlib import Path
 from typing import Any
 from zlib import crc32
 
@@ -15,59 +14,69 @@ import duckdb
 import pyarrow as pa
 from hypothesis import strategies as st
 
+from fluvial import Declaration
+from fluvial.base.formats.columnar.arrow import arrow_type
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime
 from fluvial.base.query import Page, Query, QueryTable, key_text, parse_key
 from fluvial.base.query.tables import SCHEMA, SHARDS
+from fluvial.base.query.views.hints import TimeGrid
+from fluvial.base.results.layout import ALL_EXACT, EXACT
 from fluvial.base.web.keys import Grant
 from fluvial.serving.api.access import series_by_id
 from fluvial.serving.api.context import Api
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.sql import Database
 from fluvial.serving.sql.results import table_schema
-from fluvial.serving.sql.store import SERIES_SCHEMA, Partitions, ScanOptions, SeriesFilter
-from fluvial.settings import Settings, SqlSettings, WorkerSettings
+from fluvial.serving.sql.store import SERIES_SCHEMA, FindBuckets, Partitions, ScanOptions, SeriesFilter
+from fluvial.settings import Settings, SqlSettings
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import load_catalog
-from support.api import FakeReader, create_api
+from support.api import HOURS, INSTANT, MINUTES, FakeReader, create_api, view_table
 
 Row = dict[str, Any]
 
-ENERGY = str(Path(__file__).parents[2] / "examples/energy/declaration.py")
 # The rows span the change to summer time in Europe, and the end of a month.
 START = datetime(2026, 3, 28, tzinfo=UTC)
 SENSORS = ("a/1", "a/2", "A/1", "a,b", "a%2C", "b/1", "b'1", "ä", "")
 METRICS = ("heat", "rain")
-_TYPES = {"count": "bigint", "machine": "bigint", "final": "boolean", "mean": "double", "used": "double"}
-_TYPES |= {"window_start": "timestamp", "window_end": "timestamp", "day": "date", "month": "date"}
-_TYPES |= {"generation": "int", "source_partition": "int", "source_offset": "bigint", "duplicates": "bigint"}
-_ORIGIN = "duplicates final generation source_partition source_offset"
+_TYPES = {"count": "BIGINT", "machine": "BIGINT", "final": "BOOLEAN", "mean": "DOUBLE", "used": "DOUBLE"}
+_TYPES |= {"window_start": INSTANT, "window_end": INSTANT}
+_DAY_MS = 86_400_000
+# The declarations decide what a prefix restricts, and where archives are. The views have fewer columns here.
+DECLARATIONS = """
+CREATE TABLE readings (sensor_id VARCHAR NOT NULL, metric VARCHAR, site VARCHAR, value DOUBLE, event_time TIMESTAMPTZ NOT NULL)
+WITH (key = 'sensor_id', time = 'event_time');
+CREATE MATERIALIZED VIEW sensor_minute AS
+SELECT sensor_id, metric, date_trunc('minute', event_time) AS window_start, count(*) AS count FROM readings GROUP BY ALL;
+CREATE MATERIALIZED VIEW sensor_hour AS
+SELECT sensor_id, metric, date_trunc('hour', event_time) AS window_start, count(*) AS count FROM readings GROUP BY ALL;
+CREATE MATERIALIZED VIEW sensor_latest AS SELECT sensor_id, metric, max(event_time) AS window_start FROM readings GROUP BY ALL;
+"""
 
 
-def _table(name: str, key: str, bucket: Any, then: str = "", values: str = "count mean") -> QueryTable:
-    names = f"{key} {bucket or ''} window_start {then} window_end {values} {_ORIGIN}".split()
-    columns = tuple((column, _TYPES.get(column, "text")) for column in names)
-    return QueryTable("k", name, columns[: len(key.split())], bucket, "window_start", columns, tuple(then.split()))
+def _view(name: str, key: str, bucket: Any, step: TimeGrid | None, values: str = "count mean") -> QueryTable:
+    names = f"{key} window_start window_end {values} final".split()
+    return view_table(name, {column: _TYPES.get(column, "VARCHAR") for column in names}, key, bucket, step)
 
 
+_ALERT_COLUMNS = {"rule": "text", "day": "date", "window_start": "timestamp", "key": "text", "pipeline": "text"}
 TABLES = {
     table.name: table
     for table in (
-        _table("alerts", "rule", "day", "key", "pipeline"),
-        _table("fleet_hour", "", "month"),
-        _table("machine_hour", "machine", "day"),
-        _table("meter_day", "meter", "month", values="used"),
-        _table("sensor_hour", "sensor_id metric", "month"),
-        _table("sensor_latest", "sensor_id metric", None),
-        _table("sensor_minute", "sensor_id metric", "day"),
-        _table("site_day", "site", "day", "sensor_id metric"),
+        QueryTable("k", "alerts", (("rule", "text"),), "day", "window_start", tuple(_ALERT_COLUMNS.items()), ("key",)),
+        _view("fleet_hour", "", "month", HOURS),
+        _view("machine_hour", "machine", "day", HOURS),
+        _view("meter_day", "meter", "month", TimeGrid(_DAY_MS, zone="Europe/Berlin", window_ms=_DAY_MS), "used"),
+        _view("sensor_hour", "sensor_id metric", "month", HOURS),
+        _view("sensor_latest", "sensor_id metric", None, None),
+        _view("sensor_minute", "sensor_id metric", "day", MINUTES),
+        _view("site_day", "site", "day", TimeGrid(_DAY_MS, window_ms=_DAY_MS), "sensor_id metric count mean"),
     )
 }
 
 
 def row_of(start: datetime, length: timedelta = timedelta(minutes=1), **values: Any) -> Row:
     """Return a final row."""
-    origin = {"duplicates": 0, "final": True, "generation": 0, "source_partition": 0, "source_offset": 1}
-    return {"window_start": start, "window_end": start + length, **origin, **values}
+    return {"window_start": start, "window_end": start + length, "final": True, **values}
 
 
 def random_rows(seed: int = 1) -> dict[str, list[Row]]:
@@ -164,16 +173,34 @@ class MemoryStore:
 
     def read(self, reading: ScanOptions, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
         self.columns |= set(reading.columns)
-        schema = pa.schema(map(table_schema(reading.table).field, reading.columns or [reading.table.time]))
         for group in partitions:
             rows = self._rows(reading.table, group)
             self.partitions += [(reading.table.name, *key, group.bucket) for key in group.keys]
             self.rows_read += len(rows)
             reading.done(len(group.keys))
-            yield pa.RecordBatch.from_pylist(rows, schema)
+            yield _to_cells(reading.table, rows, reading.columns or [reading.table.time])
 
     def pages(self, query: Query) -> Iterator[Page]:
         return FakeReader({name: list(rows) for name, rows in self.rows.items()}).pages(query, None)
+
+    def scan(self, table: QueryTable, columns: Sequence[str]) -> Iterator[tuple[pa.Table, float]]:
+        self.columns |= set(columns)
+        buckets = self._group_by_bucket(table)
+        for number, (bucket, rows) in enumerate(buckets.items(), 1):
+            self.partitions += dict.fromkeys(
+                (table.name, *(row[name] for name, _ in table.key), bucket) for row in rows
+            )
+            self.rows_read += len(rows)
+            yield pa.table(_to_cells(table, rows, columns)), number / len(buckets)
+
+    def find_keys(self, table: QueryTable, cells: tuple[Any, ...]) -> Sequence[tuple[Any, ...]]:
+        return [cells]
+
+    def open_bucket_index(self, table: QueryTable) -> FindBuckets:
+        return lambda key, first, last: None
+
+    def require_readable(self, table: QueryTable) -> None:
+        """No view is blocked."""
 
     def forget(self) -> None:
         """Forget the requests so far."""
@@ -198,14 +225,21 @@ class MemoryStore:
         ]
 
 
-def energy_catalog() -> Catalog:
-    """Return the shipped pipelines and those of the energy example."""
-    return load_catalog(Settings(worker=WorkerSettings(declarations=ENERGY)))
+def _to_cells(table: QueryTable, rows: Sequence[Row], columns: Sequence[str]) -> pa.RecordBatch:
+    """The values of these rows all fit into their cells."""
+    schema = pa.schema([(name, arrow_type(table.cell_types[name])) for name in columns])
+    return pa.RecordBatch.from_pylist([row | {EXACT: ALL_EXACT} for row in rows], schema)
+
+
+@cache
+def sensor_catalog() -> Catalog:
+    """Return the catalog of `DECLARATIONS`."""
+    return Catalog([Declaration.from_sql(DECLARATIONS)])
 
 
 def memory_database(store: MemoryStore, **limits: Any) -> Database:
     """Return a database of tables in memory; ``limits`` are settings of the section ``sql``."""
-    return Database(None, Settings(sql=SqlSettings(**limits)), energy_catalog(), store=store)
+    return Database(None, Settings(sql=SqlSettings(**limits)), sensor_catalog(), store=store)
 
 
 class CompleteTables:
@@ -352,10 +386,10 @@ def sql_api(
     database: Database, store: MemoryStore, grants: Mapping[str, Grant] | None, pool: ThreadPoolExecutor
 ) -> Api:
     """Return an API with SQL over tables in memory. ``grants`` are by key; None: it needs no keys."""
-    catalog = energy_catalog()
+    catalog = sensor_catalog()
     reader = StoreReader({name: list(rows) for name, rows in store.rows.items()})
     api = create_api(reader, grants=None if grants is None else grants.get, by_id=series_by_id(catalog, ""), pool=pool)
-    api.sql, api.windows = StatementRunner(database), {p.table.name: p.window for p in catalog.engine.pipelines}
+    api.sql = StatementRunner(database)
     return api
 
 

@@ -1,4 +1,4 @@
-"""``fluvial alerts``: list alerts, verify them against their rows, deliver them to a webhook."""
+"""``fluvial alerts``: list alerts, and deliver them to a webhook."""
 
 import json
 import math
@@ -27,7 +27,7 @@ def register(app: typer.Typer) -> None:
 
 @alerts.callback()
 def _alerts() -> None:
-    """List, check and deliver alerts on data.
+    """List and deliver alerts on data.
 
     Example: fluvial alerts list
     """

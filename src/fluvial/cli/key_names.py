@@ -10,8 +10,6 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 
 _OTHER_PERMISSIONS = (ALL_VIEWS, ALL_TABLES, "alerts", STATUS_PERMISSION)
-_PUBLISHED_ROLES = ("events", "lookup")
-_LOOKUP_PREFIX = "fluvial.lookup."
 # These look like permissions, so a key with one would be useless unless a view has that name.
 _MISLEADING_NAMES = ("all", "pipeline")
 
@@ -39,19 +37,17 @@ def describe_unknown_names(settings: Settings, topics: Sequence[str], tables: Se
         catalog = load_undeployed_catalog(settings)
     except FluvialError:
         return
-    # Only the registry knows whether the shipped pipelines are deployed, and adding a key needs no server.
+    # Only the registry knows whether the shipped views are deployed, and adding a key needs no server.
     shipped = load_undeployed_catalog(_with_only_shipped(settings))
     catalogs = (catalog, shipped)
     prefix = settings.kafka.topic_prefix
-    known_topics = {
-        topic.name.removeprefix(prefix) for one in catalogs for topic in one.topics if topic.role in _PUBLISHED_ROLES
-    }
+    known_topics = {topic.removeprefix(prefix) for one in catalogs for topic in one.event_topics}
     for topic in topics:
         if topic.removeprefix(prefix) not in known_topics:
             yield f"--publish {topic}: no such table or topic is declared{_suggest(topic, known_topics)}"
-    readable = {*_OTHER_PERMISSIONS, "sensor_readings", *(name for one in catalogs for name in one.results)}
-    # Lookups and the archived events of topics need the permission for a table too.
-    inputs = {re.sub(r"\W", "_", topic.removeprefix(_LOOKUP_PREFIX)) for topic in known_topics}
+    readable = {*_OTHER_PERMISSIONS, *(name for one in catalogs for name in one.results)}
+    # The archived events of topics need the permission for a table too.
+    inputs = {re.sub(r"\W", "_", topic) for topic in known_topics}
     inputs.update(name for one in catalogs for name in one.tables)
     readable |= {TABLE_PREFIX + name.lower() for name in inputs}
     for table in tables:
@@ -61,7 +57,7 @@ def describe_unknown_names(settings: Settings, topics: Sequence[str], tables: Se
         if (permission := TABLE_PREFIX + table.lower()) in readable:
             yield f"--read {table}: this is a table, which needs --read {permission}"
         else:
-            kind = "table" if table.startswith(TABLE_PREFIX) else "view or pipeline"
+            kind = "table" if table.startswith(TABLE_PREFIX) else "view"
             yield f"--read {table}: no such {kind} is declared{_suggest(name, readable)}"
 
 

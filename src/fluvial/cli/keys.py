@@ -36,7 +36,7 @@ def add(
     read: Annotated[
         list[str] | None,
         typer.Option(
-            help="What it may read: a view or pipeline, table:NAME, alerts, deployment-status, all-views or all-tables. "
+            help="What it may read: a view, table:NAME, alerts, deployment-status, all-views or all-tables. "
             "Can be repeated."
         ),
     ] = None,
@@ -51,7 +51,7 @@ def add(
     It is shown once; only its digest is stored. A key with --prefix can only publish events with such ids, and only
     read their rows and alerts, in views and tables whose key starts with the id.
 
-    --read all-views also includes pipelines, alerts and the deployment's status, but no table and no events.
+    --read all-views also includes alerts and the deployment's status, but no table and no events.
 
     Example: fluvial keys add plant-7 --publish readings --prefix plant-7/
 
@@ -164,7 +164,7 @@ def _by_id(settings: "Settings", tables: tuple[str, ...]) -> tuple[str, ...]:
     if ALL_VIEWS in tables:
         others = {ALL_TABLES, *series.event_tables}
         tables = (ALL_VIEWS, *(name for name in tables if name in others or name.startswith(TABLE_PREFIX)))
-    declared = {pipeline.name for pipeline in catalog.engine.pipelines}
+    declared = {*catalog.results}
     declared |= {name_permission(raw_name(table)) for table in catalog.tables}
     # Tables that are not declared here are checked by the API.
     whole = [name for name in tables if name == STATUS_PERMISSION or (name not in by_id and name in declared)]

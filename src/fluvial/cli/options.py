@@ -3,14 +3,14 @@
 import os
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from fluvial.errors import FluvialError, SettingsError
+from fluvial.errors import SettingsError
 from fluvial.paths import NotLocalError, local_path, object_url
 
 if TYPE_CHECKING:
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from fluvial.base.query import Query, QueryTable
-    from fluvial.settings import Settings
-    from fluvial.stream_apps.declare.windows import Window
 
 # Only archives are read from object stores. Other files are refused without a request, which could need credentials.
 _DATA_FILE = re.compile(r"/(?!topic=)[^/]+\.(csv|tsv|txt|json|jsonl|ndjson|parquet|avro|xlsx?|ods|zip|tar|gz|zst)$")
@@ -181,7 +179,7 @@ MAX_POINTS = 2_000
 
 TableArgument = Annotated[
     str,
-    typer.Argument(metavar="view", help="A view or pipeline, e.g. meter_hour; or sensor with --resolution auto."),
+    typer.Argument(metavar="view", help="A view, e.g. meter_hour; or sensor with --resolution auto."),
 ]
 KeyArgument = Annotated[list[str] | None, typer.Argument(help="The parts of a key, e.g. a sensor and a metric.")]
 KeysOption = Annotated[
@@ -204,10 +202,7 @@ LatestOption = Annotated[
 ]
 ZoneOption = Annotated[
     str | None,
-    typer.Option(
-        help="Time zone of the results, and of dates and times without one: Europe/Berlin. [default: that of a pipeline's "
-        "calendar, otherwise UTC]"
-    ),
+    typer.Option(help="Time zone of the results, and of dates and times without one: Europe/Berlin. [default: UTC]"),
 ]
 FillOption = Annotated[
     Literal["null", "zero", "previous", "linear"] | None,
@@ -223,9 +218,7 @@ StepOption = Annotated[
 ColumnsOption = Annotated[str | None, typer.Option(help="Only these columns, comma separated.")]
 ResolutionOption = Annotated[
     Literal["auto"] | None,
-    typer.Option(
-        help="auto: use the finest of VIEW_readings, _minute and _hour with at most --max-points rows per key."
-    ),
+    typer.Option(help="auto: use the finest of VIEW_minute, _hour and _day with at most --max-points rows per key."),
 ]
 PointsOption = Annotated[int, typer.Option("--max-points", min=1, help="Maximum rows per key for --resolution auto.")]
 
@@ -279,34 +272,6 @@ def names(text: str | None) -> tuple[str, ...]:
     return tuple(c.strip() for c in (text or "").split(",") if c.strip())
 
 
-def declared_windows(settings: "Settings", request: QueryRequest) -> "dict[str, Window]":
-    """Return the windows of the declared tables, if the request can depend on them: no shipped table has a calendar.
-
-    Raises:
-        FluvialError: gaps are to be filled, and the declarations cannot be loaded.
-    """
-    if not request.fill and (request.zone or not settings.worker.declarations):
-        return {}
-    return _load_windows(settings, request)
-
-
-def _load_windows(settings: "Settings", request: QueryRequest) -> "dict[str, Window]":
-    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
-
-    try:
-        return {pipeline.table.name: pipeline.window for pipeline in load_applied_catalog(settings).engine.pipelines}
-    except FluvialError as error:
-        if request.fill:
-            raise
-        typer.echo(f"Times are UTC, because the declarations cannot be loaded: {error.message}", err=True)
-        return {}
-
-
-def with_table_zone(request: QueryRequest, windows: "Mapping[str, Window]") -> QueryRequest:
-    """Return a request with the zone of its table's calendar, unless it has its own."""
-    return replace(request, zone=request.zone or getattr(windows.get(request.table), "zone", None))
-
-
 def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "datetime") -> "Query":
     """Return the query for a request.
 
@@ -319,12 +284,12 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
     from fluvial.base.query import QueryError, TimeRange, describe_table, known_keys, parse_key, plan
     from fluvial.base.query.fill import filled_table
     from fluvial.base.query.plan import ALL_TIME
-    from fluvial.stream_apps.declare.calendars import load_zone
+    from fluvial.base.query.zones import load_zone
 
     zone: tzinfo = UTC
     if request.zone is not None:
         zone = load_zone(request.zone)
-    # Early rows of the current window start before now; device clocks may be ahead.
+    # Device clocks may be ahead.
     until = parse_time(request.end, now, zone) if request.end else now + timedelta(days=1 if request.latest else 0)
     since = parse_time(request.start, now, zone) if request.start else until - timedelta(milliseconds=1)
     span = TimeRange(since, until)
@@ -388,13 +353,12 @@ def report_no_rows(session: "Any", query: "Query", latest: int | None) -> None:
 
 
 def _resolved(session: "Any", keyspace: str, base: str, span: "Any", max_points: int) -> "QueryTable":
-    from fluvial.base.query import describe_tables, non_empty_tables, resolve
+    from fluvial.base.query import describe_tables, resolve
 
     tables = describe_tables(session, keyspace)
     known = {t.name: t for t in tables}
     if base in known:
         base = base.rpartition("_")[0] or base
-    family = [t for t in tables if t.name.rpartition("_")[0] == base]
-    found = resolve(non_empty_tables(session, family), base, span, max_points)
+    found = resolve(tables, base, span, max_points)
     typer.echo(f"{base}: rows of {found.name}.", err=True)
     return found

@@ -27,13 +27,11 @@ from fluvial.cli.options import (
     ToOption,
     ZoneOption,
     any_path,
-    declared_windows,
     names,
     plan_request,
     read_all,
     report_no_rows,
     warn_without_effect,
-    with_table_zone,
 )
 from fluvial.cli.settings import query_settings, settings_for
 
@@ -45,7 +43,6 @@ if TYPE_CHECKING:
 
     from fluvial.base.query import Query, QueryTable
     from fluvial.settings import Settings
-    from fluvial.stream_apps.declare.windows import Window
 
 Format = Literal["table", "csv", "spreadsheet", "json", "parquet", "arrow"]
 _BY_SUFFIX: "dict[str, Format]" = {
@@ -114,10 +111,10 @@ def query(
         float | None, typer.Option(help="Time limit of --wait in seconds. [default: sql.timeout_seconds]")
     ] = None,
 ) -> None:
-    """Print the rows of a view or pipeline, by key and time.
+    """Print the rows of a view, by key and time.
 
-    The range includes its start and excludes its end. A view needs none, and neither does a pipeline of latest
-    events, such as sensor_latest. A view without time buckets needs no key either.
+    The range includes its start and excludes its end. It may be left out, and so may the key of a view without
+    time buckets.
 
     Data go to stdout, everything else to stderr. csv, json, parquet and arrow are written while rows are read, so their
     number is not limited by memory. Their times are UTC unless --zone is given.
@@ -152,7 +149,7 @@ def query(
         warn_without_effect({"--timeout": timeout}, "without --wait")
     found = _answer(settings, request, form, plot, output)
     if cassandra.results_archive and start is not None:
-        report_expired_rows(settings, found)
+        report_expired_rows(found)
 
 
 def _wait_for_view(settings: "Settings", table: str, timeout: float | None) -> None:
@@ -163,19 +160,17 @@ def _wait_for_view(settings: "Settings", table: str, timeout: float | None) -> N
     wait_for_views(settings, load_applied_catalog(settings), [table], seconds)
 
 
-def report_expired_rows(settings: "Settings", query: "Query") -> None:
+def report_expired_rows(query: "Query") -> None:
     """Print on stderr where rows are that the table no longer has."""
-
     from fluvial.base.query import iso
-    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
+    from fluvial.base.query.view_table import ViewQueryTable
 
-    for pipeline in load_applied_catalog(settings).engine.pipelines:
-        days = pipeline.table.retention_days
-        if pipeline.table.name == query.table.name and days:
-            kept_since = datetime.now(UTC) - timedelta(days=days)
-            if query.range.begin < kept_since:
-                place = f"{settings.cassandra.results_archive}/topic={pipeline.result_topic}"
-                typer.echo(f"Rows before {iso(kept_since)} have expired. Archived rows are in {place}.", err=True)
+    table = query.table
+    if isinstance(table, ViewQueryTable) and table.layout.retention_ms:
+        kept_since = datetime.now(UTC) - timedelta(milliseconds=table.layout.retention_ms)
+        if query.range.begin < kept_since:
+            archive = f'fluvial sql "FROM archived_{table.name}"'
+            typer.echo(f"Rows before {iso(kept_since)} have expired. To read archived rows, run: {archive}", err=True)
 
 
 def _list_tables(fmt: Format | None, output: Path | None) -> None:
@@ -228,32 +223,24 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
     import pyarrow as pa
 
     from fluvial.base.cassandra import connected
-    from fluvial.base.output.tabular import atomic_file, in_zone, readable_columns, write
+    from fluvial.base.output.tabular import atomic_file, in_zone, write
     from fluvial.base.query.reader import schema_of
-    from fluvial.base.query.view_table import ViewQueryTable
 
-    windows = declared_windows(settings, request)
-    # Programs read the other formats, and get UTC unless they ask for a zone.
-    shown_zone = with_table_zone(request, windows).zone if fmt == "table" else request.zone
-    request = with_table_zone(request, windows)
     with connected(settings.cassandra, "read") as session:
         found = plan_request(session, settings.cassandra.keyspace, request, datetime.now(UTC))
         if plot and found.table.time not in ("", *found.columns):
             found = replace(found, columns=(found.table.time, *found.columns))
-        batches = _read_batches(session, found, request, windows.get(found.table.name))
+        batches = _read_batches(session, found, request)
         if fmt != "table" and not plot and not request.latest:
-            schema = in_zone(schema_of(found).empty_table(), shown_zone).schema
-            if write_stream((in_zone(batch, shown_zone) for batch in batches), schema, fmt, output) == 0:
+            schema = in_zone(schema_of(found).empty_table(), request.zone).schema
+            if write_stream((in_zone(batch, request.zone) for batch in batches), schema, fmt, output) == 0:
                 report_no_rows(session, found, None)
             return found
         schema = schema_of(found)
         data = read_all(session, found, request.latest) if request.latest else pa.Table.from_batches(batches, schema)
         if len(data) == 0:
             report_no_rows(session, found, request.latest)
-    shown = data
-    if fmt == "table" and not request.columns and not isinstance(found.table, ViewQueryTable):
-        shown = readable_columns(data, [name for name, _ in found.table.key] if len(found.keys) == 1 else [])
-    shown = in_zone(shown, shown_zone)
+    shown = in_zone(data, request.zone)
     if output is not None:
         with atomic_file(output) as file:
             write(shown, fmt, file)
@@ -265,18 +252,14 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
     return found
 
 
-def _read_batches(
-    session: "Any", query: "Query", request: QueryRequest, window: "Window | None"
-) -> "Iterator[pa.RecordBatch]":
+def _read_batches(session: "Any", query: "Query", request: QueryRequest) -> "Iterator[pa.RecordBatch]":
     from fluvial.base.query import read_batches, read_pages, series
     from fluvial.base.query.fill import FillingReader, parse_fill, seen_in_catalogue
-    from fluvial.stream_apps.declare.windows import AlignedWindow
 
     if not request.fill:
         return read_batches(session, query)
     table = query.table
-    aligned = window if isinstance(window, AlignedWindow) else None
-    fill = parse_fill(table, aligned, request.fill, request.max_age, request.step)
+    fill = parse_fill(table, request.fill, request.max_age, request.step)
     seen = seen_in_catalogue(lambda key: series(session, table.keyspace, table=table.name, prefix=key, limit=1))
     return (page.batch for page in FillingReader(fill, lambda stored: read_pages(session, stored), seen).pages(query))
 
@@ -309,18 +292,13 @@ def plot(
         typer.Option("--output", "-o", parser=any_path, help="Image file: .png, .svg or .pdf. [default: the terminal]"),
     ] = None,
     title: Annotated[str | None, typer.Option(help="The chart's title. [default: view and key]")] = None,
-    zone: Annotated[
-        str | None,
-        typer.Option(
-            help="Time zone of dates and times without one. [default: that of a pipeline's calendar, otherwise UTC]"
-        ),
-    ] = None,
+    zone: Annotated[str | None, typer.Option(help="Time zone of dates and times without one. [default: UTC]")] = None,
 ) -> None:
     """Draw results as a chart, in the terminal or as an image.
 
-    The mean is a line, minimum to maximum a band, unless --columns selects another column. Several keys are drawn as
-    lines in one image, or as separate charts in the terminal. Early rows, whose window is still open, are dashed. The
-    time axis is in UTC.
+    The column mean is a line, and min to max a band. Otherwise the line is the first number, or that of --columns.
+    Several keys are drawn as lines in one image, or as separate charts in the terminal. Rows whose column final is
+    false are dashed. The time axis is in UTC.
 
     Example: fluvial plot meter_hour m1 --key m2 --from -6h --output day.png
     """
@@ -333,8 +311,7 @@ def plot(
         max_points=max_points,
         zone=zone,
     )
-    settings = settings_for({})
-    cassandra, request = settings.cassandra, with_table_zone(request, declared_windows(settings, request))
+    cassandra = settings_for({}).cassandra
     with connected(cassandra, "read") as session:
         found = plan_request(session, cassandra.keyspace, _with_band(request), datetime.now(UTC))
         _check_series_count(len(found.keys))
@@ -387,10 +364,8 @@ def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", outp
 
 
 def _default_columns(table: "QueryTable") -> list[str]:
-    """Return the columns of a view, of which the first number is drawn. Those of pipelines have known names."""
-    from fluvial.base.query.view_table import ViewQueryTable
-
-    return [name for name, _ in table.columns if name != table.time] if isinstance(table, ViewQueryTable) else []
+    """Return the columns of which the first number is drawn."""
+    return ["mean", *(name for name, _ in table.columns if name != table.time)]
 
 
 def _with_band(request: QueryRequest) -> QueryRequest:
@@ -409,20 +384,18 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
     from fluvial.base.query.view_table import ViewQueryTable
 
     t = query.table
-    if has_text_keys := isinstance(t, ViewQueryTable):
-        data = _as_plotted(data, t)
-        if t.key and not any(query.keys):
-            parts = " ".join(name.upper() for name, _ in t.key)
-            raise PlotError(f"a chart of {t.name} needs a key", hint=f"fluvial plot {t.name} {parts}")
-    # Series with the same key, such as a site's sensors, are distinguished by the other clustering columns.
-    others = [c for c in t.then if t.window_ms is not None and c in data.column_names]
+    if not isinstance(t, ViewQueryTable):
+        raise PlotError(f"{t.name} is no view", hint=f"fluvial query {t.name}")
+    # Series with the same key, such as a site's sensors, are distinguished by the texts in the order of the view.
+    texts = [name for name, _ in t.layout.sort_order if t.layout.sql_types[name] == "VARCHAR"]
+    others = [name for name in texts if t.layout.time and name in data.column_names]
+    data = _as_plotted(data, t, others)
+    if t.key and not any(query.keys):
+        parts = " ".join(name.upper() for name, _ in t.key)
+        raise PlotError(f"a chart of {t.name} needs a key", hint=f"fluvial plot {t.name} {parts}")
     found = []
     for key in query.keys:
-        named = {
-            name: str(value) if has_text_keys else value
-            for (name, _), value in zip(t.key, key, strict=True)
-            if name in data.column_names
-        }
+        named = {name: str(value) for (name, _), value in zip(t.key, key, strict=True) if name in data.column_names}
         rows = data if len(query.keys) == 1 else _only(data, named)
         if not others:
             found += [(" ".join(map(str, key)), rows)] if len(rows) else []
@@ -434,8 +407,8 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
     return found
 
 
-def _as_plotted(rows: "pa.Table", table: "QueryTable") -> "pa.Table":
-    """Return the rows of a view that have a time, with their numbers as doubles and their keys as texts."""
+def _as_plotted(rows: "pa.Table", table: "QueryTable", labels: "Sequence[str]") -> "pa.Table":
+    """Return the rows of a view that have a time, with their numbers as doubles, and their keys and labels as texts."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -447,7 +420,9 @@ def _as_plotted(rows: "pa.Table", table: "QueryTable") -> "pa.Table":
     if not table.time:
         raise PlotError(f"{table.name} has no time column", hint=f"fluvial query {table.name}")
     columns = {f.name: rows[f.name].cast(pa.float64(), safe=False) for f in rows.schema if is_number(f.type)}
-    for name in dict(table.key).keys() & rows.column_names:
+    if dict(table.columns).get("final") == "boolean" and "final" in rows.column_names:
+        columns["final"] = rows["final"]
+    for name in {*dict(table.key), *labels}.intersection(rows.column_names):
         columns[name] = list(map(name_value, rows[name].to_pylist()))
     times = columns[table.time] = rows[table.time].cast(pa.timestamp("ms"), safe=False).cast(pa.int64())
     return pa.table(columns).filter(pc.and_(pc.greater(times, CATALOGUED_MS.start), pc.less(times, CATALOGUED_MS.stop)))
@@ -469,7 +444,7 @@ def _check_series_count(series: int) -> None:
 
 
 def tables(fmt: ListFormatOption = "table") -> None:
-    """List the Cassandra tables of views and pipelines.
+    """List the Cassandra tables of views.
 
     Each is shown with its key. CSV and JSON also contain the time bucket, the window and the columns.
     To see the declared tables too, run `fluvial sql "SHOW TABLES"`.
@@ -492,7 +467,7 @@ def tables(fmt: ListFormatOption = "table") -> None:
 
 def series(
     table: Annotated[
-        str | None, typer.Argument(metavar="view", help="A view or pipeline. [default: count the series of each]")
+        str | None, typer.Argument(metavar="view", help="A view. [default: count the series of each]")
     ] = None,
     prefix: Annotated[str, typer.Argument(help="Only keys with this prefix: sensor-00, or s1,temp.")] = "",
     site: Annotated[
@@ -504,7 +479,7 @@ def series(
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of series.")] = SERIES,
     fmt: ListFormatOption = "table",
     rebuild: Annotated[
-        bool, typer.Option("--rebuild", help="Rebuild the catalogue of the given view or pipeline, or of all.")
+        bool, typer.Option("--rebuild", help="Rebuild the catalogue of the given view, or of all.")
     ] = False,
 ) -> None:
     """List the keys that have results, and since when.
@@ -558,13 +533,10 @@ def series(
 
 
 def _rebuild_series(settings: "Settings", table: str | None) -> None:
-    from fluvial.sinks.scans import table_lifetimes
     from fluvial.sinks.series_catalogue import rebuild_series
-    from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     rejected = 0
-    lifetimes = table_lifetimes(load_applied_catalog(settings).engine.pipelines, settings.sink)
-    for done in rebuild_series(settings.cassandra, table, lifetimes):
+    for done in rebuild_series(settings.cassandra, table):
         rejected += done.rejected
         lacking = f"; Cassandra rejects {done.rejected:,} more" if done.rejected else ""
         typer.echo(f"{done.table}: {done.series:,} series of {done.partitions:,} partitions{lacking}", err=True)

@@ -79,7 +79,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
     raise_open_file_limit(api_settings.max_connections + SPARE_FILES)
     settings = settings.model_copy(update={"cassandra": reading_settings(settings.cassandra, api_settings)})
     session = await asyncio.to_thread(connect, settings.cassandra, "read")
-    pipeline_view = CachedDeploymentStatus(DeploymentObserver(settings, catalog))
+    status = CachedDeploymentStatus(DeploymentObserver(settings, catalog))
     pool = ThreadPoolExecutor(api_settings.threads + count_scan_threads(api_settings.threads), "api")
     database = Database(session, settings, catalog)
     statements = StatementRunner(database)
@@ -92,7 +92,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             reader = CassandraReader(session, settings.cassandra.keyspace)
             reader.view_readers = database.view_readers
             api = build_api(
-                api_settings, reader, pool, live=live, pipeline=pipeline_view, rules=tuple,
+                api_settings, reader, pool, live=live, status=status, rules=tuple,
             )  # fmt: skip
             api.sql = statements
             _declare(api, reader, session, settings, catalog)
@@ -103,11 +103,11 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
                 edited_database = Database(session, settings, edited)
                 statements.replace_database(edited_database)
                 reader.view_readers = edited_database.view_readers
-                await asyncio.to_thread(pipeline_view.replace_observer, DeploymentObserver(settings, edited))
+                await asyncio.to_thread(status.replace_observer, DeploymentObserver(settings, edited))
 
             heartbeat = Heartbeat()
             api.counts.registry.register(
-                ServiceCollector(lambda: _process_metrics(heartbeat), lambda: _status_metrics(pipeline_view))
+                ServiceCollector(lambda: _process_metrics(heartbeat), lambda: _status_metrics(status))
             )
             beating = asyncio.create_task(heartbeat.beat())
             app = loopback_only(api_app(api)) if api_settings.auth == "none" else api_app(api)
@@ -127,7 +127,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
     finally:
         statements.close()
         pool.shutdown(cancel_futures=True)
-        pipeline_view.close()
+        status.close()
         close(session)
 
 
@@ -191,7 +191,7 @@ def build_api(
     pool: ThreadPoolExecutor,
     *,
     live: LiveHub | None,
-    pipeline: Callable[[], Any] | None,
+    status: Callable[[], Any] | None,
     rules: Callable[[], tuple[str, ...]],
 ) -> Api:
     """Create the API from its parts."""
@@ -222,7 +222,7 @@ def build_api(
         ready=cached(is_ready, READY_CACHE_SECONDS),
         key_lookups=reader.key_lookups,
         private_metrics=api_settings.metrics_auth == "keys",
-        pipeline=pipeline,
+        status=status,
         hide_record_errors=hide_record_errors,
         live=live,
         rules=rules,
@@ -230,7 +230,7 @@ def build_api(
 
 
 class CachedDeploymentStatus:
-    """Observes the pipeline on request, at most every two seconds.
+    """Observes the deployment on request, at most every two seconds.
 
     An observation takes seconds if a server does not answer. Other callers then get the previous one without waiting.
     """
@@ -268,10 +268,10 @@ def _process_metrics(heartbeat: Heartbeat) -> Iterator[MetricFamily]:
     yield MetricFamily(metrics.LOOP_DELAY, {("api",): max(heartbeat.delay_seconds, heartbeat.silent_seconds)})
 
 
-def _status_metrics(pipeline_view: CachedDeploymentStatus) -> Iterator[MetricFamily]:
-    """Yield metrics of the whole pipeline; none if it cannot be observed."""
+def _status_metrics(status: CachedDeploymentStatus) -> Iterator[MetricFamily]:
+    """Yield metrics of the whole deployment; none if it cannot be observed."""
     try:
-        view = pipeline_view()
+        view = status()
     except FluvialError as e:
         log.warning("api: cannot observe the deployment: %s", e)
         return

@@ -178,7 +178,7 @@ def _numbers(table: pa.Table, name: str) -> F64:
 
 
 def _early(table: pa.Table) -> Mask:
-    if "final" not in table.column_names:
+    if "final" not in table.column_names or not pa.types.is_boolean(table.schema.field("final").type):
         return np.zeros(len(table), np.bool_)
     mask: Mask = ~table.column("final").fill_null(True).to_numpy().astype(np.bool_)
     return mask

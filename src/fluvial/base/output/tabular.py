@@ -19,10 +19,6 @@ from fluvial.errors import FluvialError
 
 Format = Literal["table", "csv", "spreadsheet", "json", "parquet", "arrow"]
 BINARY: frozenset[Format] = frozenset({"parquet", "arrow"})
-# Columns that are not shown on a terminal: the origin of a row, and its bucket.
-PROVENANCE = frozenset({"generation", "source_partition", "source_offset", "window_end", "day", "month"})
-
-
 LISTED = 5
 _encode_json = json.JSONEncoder(ensure_ascii=False).encode
 _PLAIN_TYPES = (pa.string(), pa.large_string(), pa.bool_(), pa.null())
@@ -123,11 +119,6 @@ def align_columns(table: pa.Table) -> str:
     cells = [[_text(v) for v in column.to_pylist()] for column in shown.columns]
     lines = aligned_lines([[printable(name) for name in shown.column_names], *zip(*cells, strict=True)], right)
     return "\n".join(lines) + "\n"
-
-
-def readable_columns(table: pa.Table, constant: Sequence[str]) -> pa.Table:
-    """Return the columns to show on a terminal: without the requested key and the origin of the rows."""
-    return table.select([c for c in table.column_names if c not in PROVENANCE and c not in constant])
 
 
 def in_zone[Rows: Any](rows: Rows, zone: str | None) -> Rows:

@@ -6,7 +6,7 @@
 from fluvial.base.formats.parsing.timestamps import iso
 from fluvial.base.query.pages import Page
 from fluvial.base.query.plan import Position, Query, QueryError, QueryTable, TimeRange, key_text, parse_key, plan
-from fluvial.base.query.reader import non_empty_tables, read, read_batches, read_latest, read_pages
+from fluvial.base.query.reader import read, read_batches, read_latest, read_pages
 from fluvial.base.query.tables import describe_table, describe_tables, known_keys, resolve, series
 
 __all__ = [
@@ -21,7 +21,6 @@ __all__ = [
     "iso",
     "key_text",
     "known_keys",
-    "non_empty_tables",
     "parse_key",
     "plan",
     "read",

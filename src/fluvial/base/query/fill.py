@@ -6,7 +6,7 @@ and the first one after it count too.
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal, Protocol, get_args
+from typing import Any, Literal, get_args
 
 import numpy as np
 import pyarrow as pa
@@ -34,8 +34,6 @@ MARGIN_WINDOWS = 16
 SEARCH_MS = 3_000 * 86_400_000
 _HOUR_MS = 3_600_000
 _MIN_MS, _MAX_MS = ms_from_datetime(ALL_TIME.begin), ms_from_datetime(ALL_TIME.end)
-# These describe a stored row, not the events.
-_ORIGIN = frozenset({"duplicates", "generation", "source_partition", "source_offset"})
 
 # Returns for the text form of a key the range of times (epoch ms) in which it has rows.
 SeenRange = Callable[[str], tuple[int, int]]
@@ -43,20 +41,6 @@ SeenRange = Callable[[str], tuple[int, int]]
 
 class IrregularRowsError(QueryError):
     """The stored rows of a key are not one for each of some windows."""
-
-
-class Windows(Protocol):
-    """Windows that are the same for all keys: the ``AlignedWindow`` of a pipeline, or the `StepWindows` of a view."""
-
-    @property
-    def step_ms(self) -> int:
-        """The least distance between two starts."""
-
-    def next_start(self, instant: I64) -> I64:
-        """Return the least start of a window at or after each instant."""
-
-    def end_of(self, start: I64) -> I64:
-        """Return the end of the window with each start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,55 +53,41 @@ class Fill:
         window: the windows of the table.
         max_age_ms: the greatest distance from the start of the previous row: to that of the filled row for ``previous``, to that
             of the next row for ``linear``. Beyond it, values are null.
-        has_window_end: whether the column ``window_end`` follows from the windows.
     """
 
     method: Method
-    window: Windows
+    window: StepWindows
     max_age_ms: int | None = None
-    has_window_end: bool = True
+
+    @property
+    def has_window_end(self) -> bool:
+        """Whether the column ``window_end`` follows from the windows."""
+        return bool(self.window.step.window_ms)
 
 
-def parse_fill(
-    table: QueryTable, window: Windows | None, method: str, max_age: str | None, step: str | None = None
-) -> Fill:
-    """Check the options of gap filling against a table; ``window`` is None unless a pipeline declares regular windows.
+def parse_fill(table: QueryTable, method: str, max_age: str | None, step: str | None = None) -> Fill:
+    """Check the options of gap filling against a view.
 
-    ``step`` is the distance between the times of a view, instead of the one that follows from its query.
+    ``step`` is the distance between its times, instead of the one that follows from its query.
 
     Raises:
         QueryError, TimeFormatError: they do not fit.
     """
     if method not in METHODS:
         raise QueryError(f"{method[:40]!r} is not a way to fill gaps", hint=f"use {', '.join(METHODS)}")
-    has_window_end = True
-    if isinstance(table, ViewQueryTable):
-        window = _find_view_windows(table, step)
-        has_window_end = bool(window.step.window_ms)
-    else:
-        window = _check_pipeline(table, window, step)
+    window = _find_windows(_require_view(table), step)
     if max_age is not None and method not in ("previous", "linear"):
         raise QueryError(f"a greatest age has no effect on the method {method}", hint="use previous or linear")
-    return Fill(method, window, None if max_age is None else parse_duration_ms(max_age), has_window_end)
+    return Fill(method, window, None if max_age is None else parse_duration_ms(max_age))
 
 
-def _check_pipeline(table: QueryTable, window: Windows | None, step: str | None) -> Windows:
-    if window is None or table.bucket is None:
-        raise QueryError(
-            f"{table.name} has no gaps to fill: no pipeline with tumbling, hopping or calendar windows declares it",
-            hint="choose such a pipeline or a view, or check worker.declarations",
-        )
-    if table.then:
-        raise QueryError(
-            f"gaps of {table.name} cannot be filled: a key has several rows per window, by {' and '.join(table.then)}",
-            hint="choose a pipeline with one row per key and window",
-        )
-    if step is not None:
-        raise QueryError(f"{table.name} is a pipeline, whose windows are its step", hint="leave the step out")
-    return window
+def _require_view(table: QueryTable) -> ViewQueryTable:
+    if not isinstance(table, ViewQueryTable):
+        raise QueryError(f"{table.name} has no gaps to fill, because it is no view", hint="name a view")
+    return table
 
 
-def _find_view_windows(table: ViewQueryTable, step_text: str | None) -> StepWindows:
+def _find_windows(table: ViewQueryTable, step_text: str | None) -> StepWindows:
     if not table.time:
         raise table.refuse_time("it has no gaps to fill")
     step = table.hints.step if step_text is None else parse_step(step_text, table.hints.step)
@@ -131,16 +101,15 @@ def _find_view_windows(table: ViewQueryTable, step_text: str | None) -> StepWind
     return StepWindows(step)
 
 
-def filled_table(table: QueryTable) -> QueryTable:
-    """Return a table as `FillingReader` has it: with a column that marks the filled rows, and without that of the bucket.
+def filled_table(table: QueryTable) -> ViewQueryTable:
+    """Return a view as `FillingReader` has it: with a column that marks the filled rows.
 
     Raises:
-        QueryError: it has a column of that name.
+        QueryError: it is no view, or has a column of that name.
     """
     if any(name.lower() == FILLED for name, _ in table.columns):
         raise QueryError(f"gaps of {table.name} cannot be filled: it has a column {FILLED}", hint="rename the column")
-    table = replace(table, columns=(*table.visible_columns, (FILLED, "boolean")))
-    return replace(table, filled_column=FILLED) if isinstance(table, ViewQueryTable) else table
+    return replace(_require_view(table), columns=(*table.columns, (FILLED, "boolean")), filled_column=FILLED)
 
 
 def seen_in_catalogue(list_series: Callable[[str], pa.Table]) -> SeenRange:
@@ -206,8 +175,6 @@ class FillingReader:
     def _fill_keys(self, query: Query, numbers: range, starts: I64) -> Iterator[pa.RecordBatch]:
         table, method = query.table, self._fill.method
         generated = {FILLED, *(["window_end"] if self._fill.has_window_end else [])}
-        if not isinstance(table, ViewQueryTable):  # only the rows of a view have the whole text of a long key
-            generated.update(table.partition_columns)
         columns = tuple(dict.fromkeys([table.time, *(name for name in query.columns if name not in generated)]))
         margin = MARGIN_WINDOWS * self._fill.window.step_ms
         begin = max(int(starts[0]) - (margin if method in ("previous", "linear") else 0), _MIN_MS + 1)
@@ -255,9 +222,8 @@ class FillingReader:
         return []
 
     def _fill_series(self, query: Query, key: tuple[Any, ...], rows: pa.Table, starts: I64) -> pa.RecordBatch:
-        fill, table = self._fill, query.table
-        if isinstance(table, ViewQueryTable):
-            self._check_regular(table, key, rows)
+        fill, table = self._fill, _require_view(query.table)
+        self._check_regular(table, key, rows)
         # Two rows of nulls stand for those that do not exist, so that every window has a previous and a next row.
         times = np.concatenate([[2 * _MIN_MS], _times(rows, table.time), [2 * _MAX_MS]])
         previous = np.searchsorted(times, starts, side="right") - 1
@@ -274,10 +240,8 @@ class FillingReader:
             stored = take(field.name, previous, ~is_gap)
             is_decimal = pa.types.is_decimal(field.type)
             is_number = pa.types.is_floating(field.type) or pa.types.is_integer(field.type) or is_decimal
-            if table.final and field.name == "final":
-                return pc.fill_null(stored, fill_value=False)
-            if table.final and field.name in _ORIGIN:
-                return stored
+            if field.name == "final" and pa.types.is_boolean(field.type):  # a gap can still get its events
+                return pc.if_else(is_gap, False, stored)
             if fill.method == "previous":
                 return take(field.name, previous, ~is_gap | is_recent)
             if fill.method == "zero" and is_number:

@@ -1,76 +1,23 @@
-"""Plan a query: the partitions that have the result, and the statement that reads one of them.
+"""Plan a query: check it against its table, and find the partitions that have the result.
 
-Every statement selects one whole partition key and a half-open range of its first clustering column. There is no I/O here:
-`fluvial.base.query.reader` executes the statements.
-
-Quantiles are limited to the least and the greatest value of their window. Stored rows have the estimates of the sketch, which
-may be up to 1 % beyond these values. Queries limit them, not the worker, because a write timestamp must never get a second
-value (docs/reference/semantics.md, R45).
+There is no I/O here: `fluvial.base.query.reader` executes the statements.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from itertools import islice
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 from urllib.parse import unquote
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from fluvial.base.cassandra.names import protect_name
-from fluvial.base.formats.columnar.arrow import arrow_array, arrow_type, key_value
+from fluvial.base.formats.columnar.arrow import arrow_type, key_value
 from fluvial.base.formats.parsing.timestamps import EARLIEST, iso
 from fluvial.base.formats.quoting import part_text
 from fluvial.base.query.views.hints import SortKey
 from fluvial.errors import FluvialError
-
-QUANTILES = frozenset({"p50", "p95", "p99"})
-_BOUNDS = ("min", "max")
-# If a window has only one value, each of these is that value.
-_SINGLE = (*_BOUNDS, "first", "last", "mean", "sum")
-
-
-def limits(aggregates: Collection[str], selected: Iterable[str]) -> frozenset[str]:
-    """Return which other aggregates of a table `limited` needs for the selected ones."""
-    if QUANTILES.isdisjoint(aggregates) or QUANTILES.isdisjoint(selected):
-        return frozenset()
-    needed = {name for name in _BOUNDS if name in aggregates}
-    if len(needed) < len(_BOUNDS) and "count" in aggregates:
-        needed |= {"count", *[name for name in _SINGLE if name in aggregates][:1]}
-    return frozenset(needed)
-
-
-def limited(columns: Mapping[str, pa.Array], aggregates: Collection[str]) -> dict[str, pa.Array]:
-    """Return the columns of some rows with every quantile limited to the bounds of its row.
-
-    ``aggregates`` has the names of a pipeline's aggregates, so that a key called ``max`` is not used as a bound.
-    """
-    made = dict(columns)
-    quantiles = [name for name in columns if name in QUANTILES and name in aggregates]
-    if quantiles:
-        least, greatest = _bounds({name: column for name, column in columns.items() if name in aggregates})
-        for name in quantiles:
-            made[name] = _replaced(_replaced(made[name], pc.less, least), pc.greater, greatest)
-    return made
-
-
-def _bounds(columns: Mapping[str, pa.Array]) -> tuple[pa.Array | None, pa.Array | None]:
-    """Return the least and the greatest values. If a column is missing, use the single value of windows that have only one."""
-    least, greatest = (columns.get(name) for name in _BOUNDS)
-    single = next((columns[name] for name in _SINGLE if name in columns), None)
-    if (least is None or greatest is None) and single is not None and "count" in columns:
-        only = pc.if_else(pc.equal(columns["count"], 1), single, None)
-        least, greatest = (only if bound is None else bound for bound in (least, greatest))
-    return least, greatest
-
-
-def _replaced(column: pa.Array, beyond: Callable[[pa.Array, pa.Array], Any], bound: pa.Array | None) -> pa.Array:
-    if bound is None:
-        return column
-    bound = bound.cast(column.type)
-    return pc.if_else(pc.fill_null(beyond(column, bound), fill_value=False), bound, column)
-
 
 # Each key needs a read per bucket: this allows 27 years of days for one key, or one day for ten thousand.
 MAX_READS = 10_000
@@ -78,8 +25,6 @@ MAX_KEYS = 10_000
 
 Order = Literal["newest", "oldest"]
 DAY_MS = 86_400_000
-# The window length of a table, by the end of its name.
-_WINDOWS = {"second": 1_000, "minute": 60_000, "hour": 3_600_000, "day": DAY_MS}
 
 
 class QueryError(FluvialError):
@@ -100,15 +45,11 @@ class DroppedColumnError(NoAnswerError):
 
 @dataclass(frozen=True, slots=True)
 class QueryTable:
-    """A table that can be queried.
+    """A Cassandra table that can be queried by key and time: a plain one such as ``alerts``, or a `ViewQueryTable`.
 
     ``key`` has the partition key's columns except for the ``bucket``; ``time`` is the first clustering column, ``then`` has the
     others (ascending when the newest rows come first). ``columns`` has all columns in the order of the table, as (name, CQL
-    type). ``aggregates`` are those of a pipeline's rows; without them, quantiles are returned as they are stored.
-
-    Without a ``bucket``, it has the latest event of each key: ``time`` is a regular column, and ``then`` is always ascending.
-
-    ``has_recent_rows`` says that the times of its newest rows are usually near the present, and that series keep their rows.
+    type). In a plain table without a ``bucket``, ``time`` is a regular column, and ``then`` is always ascending.
     """
 
     keyspace: str
@@ -118,8 +59,6 @@ class QueryTable:
     time: str
     columns: tuple[tuple[str, str], ...]
     then: tuple[str, ...] = ()
-    aggregates: tuple[str, ...] = ()
-    has_recent_rows: ClassVar[bool] = True
 
     @property
     def bucket_column(self) -> str | None:
@@ -138,11 +77,8 @@ class QueryTable:
 
     @property
     def cell_types(self) -> Mapping[str, str]:
-        """The CQL type of each stored column. While gaps are filled, ``columns`` lack the bucket."""
-        types = dict(self.columns)
-        if self.bucket:
-            types.setdefault(self.bucket, "date")
-        return types
+        """The CQL type of each stored column."""
+        return dict(self.columns)
 
     @property
     def arrow_types(self) -> dict[str, pa.DataType]:
@@ -160,8 +96,8 @@ class QueryTable:
 
     @property
     def window_ms(self) -> int | None:
-        """The length of its windows, from its name (``…_minute``, ``…_hour``, ``…_day``); None for any other name."""
-        return None if self.bucket is None else _WINDOWS.get(self.name.rpartition("_")[2])
+        """The distance between its times, if that is known and fixed."""
+        return None
 
     @property
     def partition_columns(self) -> tuple[str, ...]:
@@ -213,11 +149,6 @@ class QueryTable:
         return bool(self.key)
 
     @property
-    def final(self) -> bool:
-        """Whether its rows have a ``final`` column."""
-        return any(name == "final" for name, _ in self.columns)
-
-    @property
     def needs_range(self) -> bool:
         """Whether a query needs a time range, unless it asks for the newest rows."""
         return self.bucket is not None
@@ -258,10 +189,6 @@ class QueryTable:
     def normalize_keys(self, keys: Sequence[tuple[str, ...]]) -> Sequence[tuple[Any, ...]]:
         """Return keys so that those with the same meaning, such as 1.5 and 1.50, have the same `key_text`."""
         return keys
-
-    def restore_key(self, key: tuple[Any, ...]) -> list[pa.Scalar]:
-        """Return the parts of a parsed key as rows have them."""
-        return [arrow_array([part], kind)[0] for part, (_, kind) in zip(key, self.key, strict=True)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,30 +238,11 @@ class Query:
 
     @property
     def fetched(self) -> tuple[str, ...]:
-        """The columns to read: the clustering columns, those of the result except for the partition key, and limits."""
+        """The columns to read: the clustering columns, and those of the result except for the partition key."""
         t = self.table
-        partition = set(t.partition_columns)
-        wanted = ({*self.columns} - partition) | limits(t.aggregates, self.columns)
+        wanted = set(self.columns) - set(t.partition_columns)
         # In the table's order, so that there are fewer statements to prepare.
         return tuple(dict.fromkeys((t.time, *t.then, *(name for name, _ in t.columns if name in wanted))))
-
-    @property
-    def cql(self) -> str:
-        """The statement for one bucket, with parameters for the key, the bucket, the range and the limit.
-
-        That of a table without buckets reads a whole partition, and has only the key as its parameters.
-        """
-        t = self.table
-        names = ", ".join(protect_name(c) for c in self.fetched)
-        where = " AND ".join(f"{protect_name(c)} = ?" for c in t.partition_columns)
-        select = f"SELECT {names} FROM {t.cql_name} WHERE {where}"  # noqa: S608 (quoted)
-        if t.bucket is None:
-            return select
-        time = protect_name(t.time)
-        return (
-            f"{select} AND {time} >= ? AND {time} < ? "
-            f"ORDER BY {time} {'DESC' if self.order == 'newest' else 'ASC'} LIMIT ?"
-        )
 
 
 def plan(
@@ -350,9 +258,9 @@ def plan(
 ) -> Query:
     """Check a query against a table. Without ``columns``, the result has all of them. Duplicate keys are removed.
 
-    With several keys, the result always starts with the columns of the key. A table of latest events needs no ``span``,
-    and neither does a query for the newest rows with a ``limit``. A view never needs one, and only with buckets does it
-    need a key. A null part of its key is written ``(null)``, and that very text with a backslash before it.
+    With several keys, the result always starts with the columns of the key. A view needs no ``span``, and only with buckets
+    does it need a key. A plain table needs both, but no ``span`` for its newest rows with a ``limit``.
+    A null part of its key is written ``(null)``, and that very text with a backslash before it.
 
     Without an ``order``, the rows of a view come in its own order, and all others in the ``default_order``.
 

@@ -1,8 +1,11 @@
-"""Execute planned queries: read buckets concurrently and return rows as Arrow, with limited memory."""
+"""Execute planned queries: read buckets concurrently and return rows as Arrow, with limited memory.
 
-from collections.abc import Iterable, Iterator, Sequence
+`views.queries` reads views. The rest of this module reads plain tables, such as ``alerts``.
+"""
+
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, datetime, timedelta
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -23,26 +26,18 @@ from fluvial.base.query.plan import (
     Position,
     Query,
     QueryError,
-    QueryTable,
     TimeRange,
     buckets_of,
-    limited,
-    parse_key,
-    plan,
 )
-from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader, list_partitions, read_ahead
-from fluvial.base.query.tables import all_series, catalogues_of, find_seen_hours, no_answer
+from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader, read_ahead
+from fluvial.base.query.tables import find_seen_hours, no_answer
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.query.views.read_blocks import read_unless_blocked, require_readable
 
-# How far back `read_latest` searches: first where the newest rows of a live series are, then further. Beyond that, it relies
-# on the catalogue of series.
-RECENT_DAYS = 100
-LATEST_DAYS = 6_000
+# An open-ended range is read in pieces of this length, each of which one query may read.
+PIECE_DAYS = 6_000
 # Above this number of buckets, those without rows are skipped.
 MANY_BUCKETS = 200
-# How many series of a table are compared to find one with recent rows.
-SAMPLED_SERIES = 1_000
 # The sink may store a row before it has updated the key's last hour in the catalogue.
 _CATALOGUE_MARGIN = timedelta(days=1)
 _ALL = 2**31 - 1
@@ -123,64 +118,15 @@ def read_latest(session: Any, query: Query, count: int) -> pa.Table:
     Raises:
         QueryError: Cassandra does not answer.
     """
-    end = query.range.end
     if not query.table.time:
         raise query.table.refuse_time("no row is the latest")
-    query = replace(query, prefers_view_order=False)
-    if query.table.bucket is None and query.table.has_recent_rows:
-        return _newest_of_latest(session, replace(query, range=TimeRange(EARLIEST, end), limit=0, after=None), count)
-    recent, begin = (end - min(timedelta(days=days), end - EARLIEST) for days in (RECENT_DAYS, LATEST_DAYS))
-    if not query.table.has_recent_rows:
-        recent = begin = EARLIEST
+    span = TimeRange(EARLIEST, query.range.end)
+    newest = replace(query, range=span, order="newest", limit=count, after=None, prefers_view_order=False)
     found = []
     for key in query.keys:
-        newest = replace(query, keys=(key,), range=TimeRange(recent, end), order="newest", limit=count, after=None)
-        rows = read(session, newest)
-        if len(rows) < count and begin < recent:
-            older = replace(newest, range=TimeRange(begin, recent), limit=count - len(rows))
-            rows = pa.concat_tables([rows, read(session, older)])
-        if len(rows) < count and begin > EARLIEST and catalogues_of(session, query.table.keyspace):
-            oldest = replace(newest, range=TimeRange(EARLIEST, begin), limit=count - len(rows))
-            rows = pa.concat_tables([rows, read(session, oldest)])
+        rows = read(session, replace(newest, keys=(key,)))
         found.append(rows if query.order == "newest" else rows.take(np.arange(len(rows))[::-1]))
     return pa.concat_tables(found)
-
-
-def _newest_of_latest(session: Any, query: Query, count: int) -> pa.Table:
-    """Return each key's newest rows of a table without buckets, whose partitions are not ordered by time."""
-    time, newest = query.table.time, []
-    for key in query.keys:
-        rows = read(session, replace(query, keys=(key,), columns=tuple(dict.fromkeys((*query.columns, time)))))
-        rows = rows.sort_by([(time, "descending")]).slice(0, count).select(query.columns)
-        newest.append(rows if query.order == "newest" else rows.take(np.arange(len(rows))[::-1]))
-    return pa.concat_tables(newest)
-
-
-def non_empty_tables(session: Any, tables: Sequence[QueryTable]) -> list[QueryTable]:
-    """Return the tables that have any rows.
-
-    Reads the rows of the series that was written last, according to the catalogue. To search the table itself could take too
-    long, because of its expired rows; this is only done for tables that are not in the catalogue.
-
-    Raises:
-        QueryError: Cassandra does not answer.
-    """
-    return [t for t in tables if _has_rows(session, t)]
-
-
-def _has_rows(session: Any, table: QueryTable) -> bool:
-    seen = []
-    if table.has_recent_rows and catalogues_of(session, table.keyspace):
-        some = islice(all_series(session, table.keyspace, table=table.name, page=SAMPLED_SERIES), SAMPLED_SERIES)
-        seen = [(last, text) for text, _, last in some if last is not None]
-    if not seen:
-        try:
-            return bool(list_partitions(session, table, 1))
-        except DRIVER_ERRORS as e:
-            raise no_answer(table.name, e) from None
-    last, text = max(seen)
-    hour = TimeRange(last.replace(tzinfo=UTC), last.replace(tzinfo=UTC) + timedelta(hours=1))
-    return len(read(session, plan(table, [parse_key(text)], hour, columns=[table.time], limit=1))) > 0
 
 
 def schema_of(query: Query) -> pa.Schema:
@@ -254,7 +200,7 @@ def _catalogued_ranges(session: Any, query: Query) -> Iterator[TimeRange]:
     first, last = seen
     end = last + min(_CATALOGUE_MARGIN, query.range.end - last)
     while end > first:
-        begin = end - min(timedelta(days=LATEST_DAYS), end - first)
+        begin = end - min(timedelta(days=PIECE_DAYS), end - first)
         yield TimeRange(begin, end)
         end = begin
 
@@ -333,7 +279,6 @@ def _page(query: Query, parts: list[_Part], most: int | None) -> Page | None:
     if not len(key):
         return None
     last = tuple(columns[c][-1].as_py() for c in (t.time, *t.then))
-    columns = limited(columns, t.aggregates)
     batch = pa.RecordBatch.from_arrays([columns[c] for c in query.columns], schema=schema_of(query))
     return Page.of(batch, key, last)
 

@@ -5,7 +5,7 @@ rows.
 """
 
 import heapq
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -21,7 +21,6 @@ from fluvial.base.cassandra import DRIVER_ERRORS, prepare_cached
 from fluvial.base.cassandra.names import protect_name
 from fluvial.base.formats.columnar.arrow import UTC_MS, can_parse_key, key_value
 from fluvial.base.formats.quoting import part_text
-from fluvial.base.formats.table_comments import OWN_NAMES
 from fluvial.base.query.cells import to_driver
 from fluvial.base.query.key_ranges import KeyRange
 from fluvial.base.query.plan import (
@@ -41,17 +40,12 @@ from fluvial.base.results.layout import PARTITION, ROW_ID, ViewLayout
 KNOWN_PARTITIONS = 1_000
 _CACHED_VIEWS = 2_000
 TOMBSTONES_HINT = "the usual cause is too many tombstones: see docs/reference/operations.md#tombstones"
-# The assumed interval between the rows of a table of raw rows: one second.
-RAW_MS = 1_000
-RAW = "readings"
+# The ends of the names among which `resolve` chooses.
+_RESOLUTIONS = ("second", "minute", "hour", "day", "week")
 # The service's internal tables.
 _INTERNAL = frozenset({"schema_migrations"})
-# Cassandra sorts regular columns by name; these are in a meaningful order, with unknown ones between the two groups.
-_FIRST = (
-    *("window_end", "count", "sum", "mean", "min", "max", "first", "last", "stddev", "p50", "p95", "p99"),
-    *("distinct", "top", "top_counts"),
-)
-_LAST_COLUMNS = ("duplicates", "final", "generation", "source_partition", "source_offset")
+# Cassandra sorts regular columns by name. In a plain table, these come last, because they say least about a row.
+_ORIGIN_COLUMNS = ("generation", "source_partition", "source_offset")
 
 
 def describe_tables(session: Any, keyspace: str) -> list[QueryTable]:
@@ -95,34 +89,36 @@ def describe_table(session: Any, keyspace: str, name: str) -> QueryTable:
         return table
     names = ", ".join(t.name for t in describe_tables(session, keyspace))
     raise QueryError(
-        f"keyspace {keyspace} has no view or pipeline {name}",
+        f"keyspace {keyspace} has no view {name}",
         hint=f"it has {names}. To read a table, use `fluvial sql`"
         if names
-        else "`fluvial init` creates their Cassandra tables",
+        else "`fluvial init` creates the Cassandra tables of views",
     )
 
 
 def resolve(tables: Sequence[QueryTable], base: str, span: TimeRange, max_points: int) -> QueryTable:
-    """Return the finest table ``<base>_…`` with at most ``max_points`` rows per key in a range, or else the coarsest.
+    """Return the finest view ``<base>_…`` with at most ``max_points`` rows per key in a range, or else the coarsest.
 
-    Candidates are ``<base>_readings`` (assumed to have a row per second), ``_minute``, ``_hour`` and so on with the same key.
-    Pass only tables that have rows (see `non_empty_tables`): the sink writes raw readings only if it is configured to.
+    Candidates are ``<base>_minute``, ``_hour`` and so on, with the same key and a time of a known step.
 
     Raises:
-        QueryError: there is no such table.
+        QueryError: there is no such view.
     """
-    sizes = [(_resolution(t, base), t) for t in tables]
-    known = sorted(((ms, t) for ms, t in sizes if ms is not None), key=lambda found: found[0])
+    known = sorted((t for t in tables if name_family(t) == base), key=lambda t: t.window_ms or 0)
     if not known:
-        names = sorted({t.name.rpartition("_")[0] for t in tables if t.window_ms is not None})
+        names = ", ".join(sorted(set(filter(None, map(name_family, tables)))))
         raise QueryError(
-            f"no view or pipeline {base}_minute, {base}_hour or the like has rows",
-            hint=f"there are {', '.join(names) or 'none'}",
+            f"there is no view {base}_minute, {base}_hour or similar", hint=f"available: {names or 'none'}"
         )
-    key = known[-1][1].key
-    length = (span.end - span.begin) // timedelta(milliseconds=1)
-    fitting = [t for ms, t in known if t.key == key and length <= ms * max_points]
-    return fitting[0] if fitting else known[-1][1]
+    length_ms = (span.end - span.begin) // timedelta(milliseconds=1)
+    fitting = (t for t in known if t.key == known[-1].key and length_ms <= (t.window_ms or 0) * max_points)
+    return next(fitting, known[-1])
+
+
+def name_family(table: QueryTable) -> str | None:
+    """Return the ``base`` for which `resolve` can choose a view, such as "sensor" for sensor_hour."""
+    base, _, resolution = table.name.rpartition("_")
+    return base if table.window_ms and resolution in _RESOLUTIONS else None
 
 
 def known_keys(session: Any, table: QueryTable, count: int = 5) -> list[tuple[str, ...]]:
@@ -146,12 +142,6 @@ def no_answer(about: str, error: Exception) -> NoAnswerError:
     )
 
 
-def _resolution(table: QueryTable, base: str) -> int | None:
-    if table.name == f"{base}_{RAW}" and table.has_recent_rows:
-        return RAW_MS
-    return table.window_ms if table.name.rpartition("_")[0] == base else None
-
-
 def describe_view(keyspace: str, name: str, layout: ViewLayout, hints: ReadingHints | None = None) -> ViewQueryTable:
     """Return a table that has the rows of a view."""
     hints = hints or ReadingHints.from_layout(layout)
@@ -170,8 +160,7 @@ def _describe_commented(keyspace: str, name: str, comment: str) -> ViewQueryTabl
 
 def describe_stored(keyspace: str, found: Any) -> QueryTable | None:
     """Return a table from the driver's description; None if it cannot be queried by key and time."""
-    comment = found.options.get("comment") or ""
-    if view := _describe_commented(keyspace, found.name, comment):
+    if view := _describe_commented(keyspace, found.name, found.options.get("comment") or ""):
         return view
     types = {c.name: c.cql_type for c in found.columns.values()}
     key = [c.name for c in found.partition_key]
@@ -179,33 +168,15 @@ def describe_stored(keyspace: str, found: Any) -> QueryTable | None:
     bucket: Literal["day", "month"] | None
     if key[-1] in ("day", "month") and types[key[-1]] == "date" and clustering and types[clustering[0]] == "timestamp":
         bucket, time, then = "day" if key[-1] == "day" else "month", clustering[0], clustering[1:]
-    elif {"window_start", "window_end", *_LAST_COLUMNS} <= types.keys() - {*key, *clustering}:
+    elif {"window_start", *_ORIGIN_COLUMNS} <= types.keys() - {*key, *clustering}:
+        # Releases up to 0.6 made such tables for the latest event of each key. Erasures must find those that remain.
         bucket, time, then = None, "window_start", clustering
-        clustering = [*then, time]
     else:
         return None
-    rank = {name: i for i, name in enumerate((*key, *clustering, *_FIRST))}
-    rank |= {name: len(rank) + 1 + i for i, name in enumerate(_LAST_COLUMNS)}
-    between = len(_FIRST) + len(key) + len(clustering)
-    columns = sorted(types.items(), key=lambda column: rank.get(column[0], between))
-    return QueryTable(
-        keyspace,
-        found.name,
-        tuple((k, types[k]) for k in key if k != bucket),
-        bucket,
-        time,
-        tuple(columns),
-        tuple(then),
-        () if OWN_NAMES in comment else _aggregates(types, {*key, *clustering}),
-    )
-
-
-def _aggregates(types: Mapping[str, str], primary_key: Collection[str]) -> tuple[str, ...]:
-    """Return the numeric aggregates of a pipeline's table, whose rows all have a window and an origin."""
-    if not {"window_start", "window_end", *_LAST_COLUMNS} <= types.keys():
-        return ()
-    numbers = (name for name, kind in types.items() if kind in ("bigint", "double", "float"))
-    return tuple(name for name in numbers if name in _FIRST and name not in primary_key)
+    names = dict.fromkeys([*key, *clustering, time, *sorted(types, key=_ORIGIN_COLUMNS.__contains__)])
+    key_columns = tuple((name, types[name]) for name in key if name != bucket)
+    columns = tuple((name, types[name]) for name in names)
+    return QueryTable(keyspace, found.name, key_columns, bucket, time, columns, tuple(then))
 
 
 CATALOGUE = "series_catalogue"
@@ -292,7 +263,7 @@ def all_series(
         rows = heapq.merge(*(_rows(future.result()) for future in pending), key=lambda row: row[0])
         for text, found in groupby(rows, key=lambda row: row[0]):
             if separators not in (None, text.count(",")):
-                continue  # of a key that the table had before its pipeline was changed
+                continue  # of a key that the table had before its view was edited
             _, first, last = zip(*found, strict=True)
             begin = min(filter(None, first), default=None)
             end = max(filter(None, last), default=None)

@@ -45,7 +45,7 @@ def parse_step(text: str, known: TimeGrid | None) -> TimeGrid:
 
 @dataclass(frozen=True, slots=True)
 class StepWindows:
-    """Implements `fluvial.base.query.fill.Windows`."""
+    """The windows that begin at the times of a grid. They are the same for all keys."""
 
     step: TimeGrid
 
@@ -65,7 +65,8 @@ class StepWindows:
 
     def end_of(self, start: I64) -> I64:
         """Return the end of the window with each start."""
-        return start + self.step.window_ms
+        # A local day can be longer or shorter than its nominal length.
+        return self.next_start(start + 1) if self.step.window_ms == self.step.length_ms else start + self.step.window_ms
 
     def _count_steps(self, local: I64) -> I64:
         """Return the number of a window that starts at or shortly before each time. That of the origin is 0."""

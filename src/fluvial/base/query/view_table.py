@@ -29,14 +29,15 @@ class ViewQueryTable(QueryTable):
     layout: ViewLayout
     hints: ReadingHints
     filled_column: str | None = None
-    has_recent_rows = False
-    window_ms = None
-    final = False
     needs_range = False
 
     @property
     def bucket_column(self) -> str | None:
         return self.layout.bucket_column
+
+    @property
+    def window_ms(self) -> int | None:
+        return (self.hints.step.length_ms or None) if self.hints.step else None
 
     @property
     def visible_columns(self) -> tuple[tuple[str, str], ...]:
@@ -136,6 +137,7 @@ class ViewQueryTable(QueryTable):
         return self._find_cells(keys) if self.key else keys
 
     def restore_key(self, key: tuple[Any, ...]) -> list[pa.Scalar]:
+        """Return the parts of a parsed key as rows have them."""
         from fluvial.base.results.values import key_values
 
         return key_values(self.layout, key)

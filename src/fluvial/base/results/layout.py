@@ -51,7 +51,7 @@ CATALOGUED_MS = range(FIRST_MS + DAY_MS, LAST_MS + 1 - DAY_MS)
 NULL_KEY = "(null)"
 # A column that readers derive on request: a text that is the same in all versions of a row, and in no other row.
 ROW = "fluvial_row"
-# The fields of a record that are its version, as in the rows of pipelines.
+# The fields of a record that are its version.
 VERSION_FIELDS = {"generation": "int", "source_offset": "bigint"}
 # Their names beside the view's own columns.
 GENERATION = "fluvial_generation"

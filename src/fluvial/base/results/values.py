@@ -23,7 +23,7 @@ def value_schema(layout: ViewLayout) -> pa.Schema:
 
 
 def _narrow(kind: pa.DataType) -> pa.DataType:
-    """Return a type with offsets of 32 bits, as the tables of pipelines have them."""
+    """Return a type with offsets of 32 bits, which all readers of Arrow accept."""
     if pa.types.is_large_list(kind):
         return pa.list_(_narrow(kind.value_type))
     return {pa.large_string(): pa.string(), pa.large_binary(): pa.binary()}.get(kind, kind)

@@ -26,7 +26,7 @@ from fluvial.errors import FluvialError
 KEY_FORMAT = re.compile(r"flv_([0-9a-f]{8})_([A-Za-z0-9_-]{43})")
 NAME_FORMAT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
-# Permissions to read, besides the name of one view or pipeline. No view can have one of these names.
+# Permissions to read, besides the name of one view. No view can have one of these names.
 ALL_VIEWS = "all-views"
 # Tables have columns that no view shows, so `ALL_VIEWS` does not include them.
 ALL_TABLES = "all-tables"

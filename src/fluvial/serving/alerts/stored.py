@@ -10,7 +10,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.base.cassandra import DRIVER_ERRORS
-from fluvial.base.formats.parsing.timestamps import parse_time
 from fluvial.base.query import QueryTable, TimeRange, describe_table, parse_key, plan, read, read_batches
 from fluvial.base.query.key_ranges import KeyRange
 from fluvial.base.query.plan import ALL_TIME
@@ -40,16 +39,6 @@ class AlertRanges:
         history_end = end or max(now, min(begin or now, ALL_TIME.end - AHEAD)) + AHEAD
         history_begin = begin or max(min(now, history_end), ALL_TIME.begin + HISTORY) - HISTORY
         return cls(TimeRange(history_begin, history_end), TimeRange(begin or ALL_TIME.begin, end or ALL_TIME.end))
-
-
-def time_range(since: str, until: str | None) -> TimeRange:
-    """Parse a time range. The default end is one hour from now, because device clocks may be ahead.
-
-    Raises:
-        TimeFormatError: a text is not a valid time.
-    """
-    now = datetime.now(UTC)
-    return TimeRange(parse_time(since, now), parse_time(until or "+1h", now))
 
 
 def rules_with_alerts(session: Any, keyspace: str) -> list[str]:

@@ -12,13 +12,13 @@ from fluvial.base.web.keys import ALL_TABLES, Grant, RateLimiter, name_permissio
 from fluvial.serving.alerts.stored import TABLE as ALERTS
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.sql import Permissions
-from fluvial.sinks.tables import READINGS_TOPIC, readings_target
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.lineage import event_topic_of, lineage
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 MAX_CREDENTIAL_LENGTH = 1_024
 RECHECK_SECONDS = 1.0
+# Releases up to 0.6 could copy events into this Cassandra table. It may remain, and is not among "all views".
+_LEGACY_EVENTS_TABLE = "sensor_readings"
 
 Authenticate = Callable[[str], Grant | None]
 
@@ -27,12 +27,11 @@ Authenticate = Callable[[str], Grant | None]
 class SeriesById:
     """What the prefix of an API key can restrict: series whose key begins with an id, such as that of a sensor.
 
-    ``tables`` contain such series; ``alerts`` are the pipelines with alerts on them. ``event_tables`` are the Cassandra
+    ``tables`` contain such series, and so do the alerts of the views among them. ``event_tables`` are the Cassandra
     tables that hold events instead of results, so that the permission for all views does not include them.
     """
 
     tables: frozenset[str] = frozenset()
-    alerts: frozenset[str] = frozenset()
     event_tables: frozenset[str] = frozenset()
 
 
@@ -113,9 +112,9 @@ class ReadAccess:
             self.may_read_alert,
         )
 
-    def may_read_alert(self, pipeline: str, key: str) -> bool:
-        """Return whether the caller may read an alert on a series of a pipeline."""
-        return not self.grant.prefix or (pipeline in self.by_id.alerts and key.startswith(self.begin))
+    def may_read_alert(self, view: str, key: str) -> bool:
+        """Return whether the caller may read an alert on a series of a view."""
+        return not self.grant.prefix or (view in self.by_id.tables and key.startswith(self.begin))
 
 
 class KeyCheck:
@@ -265,7 +264,7 @@ def _is_by_id(view: PlannedView, topics_with_ids: Collection[str]) -> bool:
 
 
 def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
-    """Return the tables and alerts whose keys start with the id to which gateways apply a key's prefix.
+    """Return the views and tables whose keys start with the id to which gateways apply a key's prefix.
 
     That id is the record key of an event topic, such as ``sensor_id``. Tables with another first
     key column (a site, a network) contain rows of many ids. If the log contains pseudonyms instead of ids
@@ -273,22 +272,8 @@ def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
     """
     hidden = {place.strip() for place in pseudonyms.split(",")}
     ids = {name: (t.key,) for name, t in catalog.event_topics.items() if f"{name}:{t.key}" not in hidden}
-    # Each step towards such a table must keep the id in its key.
-    id_by_pipeline = {
-        p.name: own
-        for p in catalog.engine.pipelines
-        if (own := ids.get(event_topic_of(p, catalog.engine.pipelines)))
-        and all(own[0] in step.key for step in lineage(p, catalog.engine.pipelines))
-    }
-    tables = [(id_by_pipeline.get(p.name), p.table) for p in catalog.engine.pipelines]
-    readings = readings_target(0).table
-    tables.append((ids.get(catalog.kafka.topic(READINGS_TOPIC)), readings))
     views = {view.name for view in catalog.views if _is_by_id(view, ids)}
     stored = {
         raw_name(name) for name, table in catalog.tables.items() if table.key and ids.get(table.topic) == (table.key,)
     }
-    return SeriesById(
-        tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]) | views | stored,
-        alerts=frozenset(p.name for p in catalog.engine.pipelines if id_by_pipeline.get(p.name) == p.key[:1]) | views,
-        event_tables=frozenset({readings.name} - catalog.results.keys()),
-    )
+    return SeriesById(frozenset(views | stored), frozenset({_LEGACY_EVENTS_TABLE} - catalog.results.keys()))

@@ -87,8 +87,8 @@ class AlertList:
             for page in queries.pages(api.reader, planned.query, planned.consistency):
                 batch = planned.rows_of(page).filter(condition)
                 columns = (batch.column(name).to_pylist() for name in ("window_start", "pipeline", "key"))
-                for start, pipeline, key, text in zip(*columns, json_rows(batch).to_pylist(), strict=True):
-                    if (not keys or key in keys) and self._access.may_read_alert(pipeline, key):
+                for start, view, key, text in zip(*columns, json_rows(batch).to_pylist(), strict=True):
+                    if (not keys or key in keys) and self._access.may_read_alert(view, key):
                         yield _Alert(start, text)
 
 

@@ -26,7 +26,7 @@ from fluvial.serving.api.sql import sql_router
 from fluvial.version import __version__
 
 _ABOUT = (
-    "The rows of views and pipelines, by key and time. Each is stored in a Cassandra table of its name, which is what `table` "
+    "The rows of views, by key and time. Each is stored in a Cassandra table of its name, which is what `table` "
     "means in parameters and responses. Only /v1/sql reads the tables of CREATE TABLE. All routes are read-only. Times are "
     "RFC 3339, time ranges are half-open. Errors are RFC 9457 problem details, with the next step in `next`."
 )

@@ -27,7 +27,6 @@ from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
 from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.api.stored_views import StoredViews
-from fluvial.stream_apps.declare.windows import Window
 
 ReadinessCheck = Callable[[], Awaitable[str | None]]
 Headers = Mapping[str, str]
@@ -65,8 +64,8 @@ class ApiMetrics:
 class Api:
     """Everything that the routes need.
 
-    ``private_metrics``: only callers that may read the pipeline's state get metrics. ``rules`` returns the names of all alert
-    rules; blocking. ``hide_record_errors`` returns a result of ``pipeline`` without the errors that can quote events.
+    ``private_metrics``: only callers that may read the deployment's status get metrics. ``rules`` returns the names of all alert
+    rules; blocking. ``hide_record_errors`` returns a result of ``status`` without the errors that can quote events.
     """
 
     reader: ApiReader
@@ -78,13 +77,11 @@ class Api:
     ready: ReadinessCheck
     declaration: DeclarationAnswer = field(default_factory=DeclarationAnswer, kw_only=True)
     private_metrics: bool = False
-    pipeline: Callable[[], Any] | None = None
+    status: Callable[[], Any] | None = None
     hide_record_errors: Callable[[Any], Any] = field(default=lambda status: status, kw_only=True)
     live: LiveHub | None = None
     rules: Callable[[], tuple[str, ...]] = tuple
     sql: StatementRunner | None = None
-    # The windows of the declared tables.
-    windows: Mapping[str, Window] = field(default_factory=dict)
     freshness: FreshnessService | None = None
     stored_views: StoredViews | None = None
     key_lookups: KeyLookups | None = None

@@ -1,20 +1,15 @@
-"""What ``GET /v1/declaration`` returns: the pipelines that run, as far as the caller may read them."""
+"""What ``GET /v1/declaration`` returns: the views and tables that run, as far as the caller may read them."""
 
 from pydantic import BaseModel, Field
 
 from fluvial.base.query.read_statement import format_read_statement
 from fluvial.base.web.keys import STATUS_PERMISSION, raw_name
-from fluvial.serving.api.access import ReadAccess, series_by_id
+from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.declared_graph import describe_graph
-from fluvial.serving.api.declared_tables import RAW_READINGS, DeclaredTable
-from fluvial.serving.api.engine import ApiFacet
 from fluvial.serving.api.graph_nodes import GraphNode
+from fluvial.serving.api.view_series import ViewSeries, describe_series
 from fluvial.settings import Settings
-from fluvial.stream_apps.declare.topics import SHIPPED_TABLES
 from fluvial.stream_apps.plan.graph import Catalog
-
-# The shipped pipeline with the latest of the raw readings.
-_LATEST_READINGS = "sensor_latest"
 
 
 class DeclaredView(BaseModel):
@@ -26,6 +21,9 @@ class DeclaredView(BaseModel):
     )
     sql_types: dict[str, str] = Field(description="by column")
     cql: str = Field("", description="a statement that reads it from Cassandra")
+    series: ViewSeries | None = Field(
+        None, description="null unless its time is regular, or it has one row for each key"
+    )
 
 
 class DeclaredStoredTable(BaseModel):
@@ -36,9 +34,8 @@ class DeclaredStoredTable(BaseModel):
 
 
 class DeclarationAnswer(BaseModel):
-    """The pipelines and views that run."""
+    """The views and tables that run."""
 
-    tables: list[DeclaredTable] = []
     views: list[DeclaredView] = []
     stored_tables: list[DeclaredStoredTable] = []
     graph: list[GraphNode] | None = Field(None, description="null if the caller may not read `deployment-status`")
@@ -46,54 +43,34 @@ class DeclarationAnswer(BaseModel):
 
     def visible_to(self, access: ReadAccess) -> "DeclarationAnswer":
         """Return the answer without anything that names a table which the caller may not read."""
+        may_read_status = access.may_read(STATUS_PERMISSION)
 
-        def readable(name: str | None) -> str | None:
-            return name if name is not None and access.may_read(name) else None
+        def restrict(view: DeclaredView) -> DeclaredView:
+            series = view.series and view.series.restricted_to(access.may_read)
+            return view.model_copy(update={"sql": view.sql if may_read_status else None, "series": series})
 
-        tables = [
-            table.model_copy(
-                update={
-                    "rollups": list(filter(access.may_read, table.rollups)),
-                    "latest": readable(table.latest),
-                    "columns": [c.model_copy(update={"items_table": readable(c.items_table)}) for c in table.columns],
-                }
-            )
-            for table in self.tables
-            if access.may_read(table.name)
-        ]
         return DeclarationAnswer(
-            tables=tables,
-            views=[
-                view if access.may_read(STATUS_PERMISSION) else view.model_copy(update={"sql": None})
-                for view in self.views
-                if access.may_read(view.name)
-            ],
+            views=[restrict(view) for view in self.views if access.may_read(view.name)],
             stored_tables=[table for table in self.stored_tables if access.may_read(raw_name(table.name))],
-            graph=self.graph if access.may_read(STATUS_PERMISSION) else None,
+            graph=self.graph if may_read_status else None,
             rules=self.rules if access.grant.may_read("alerts") else [],
         )
 
 
 def describe_declaration(settings: Settings, catalog: Catalog) -> DeclarationAnswer:
-    """Describe the pipelines of ``worker.pipelines``; those of the user come before the shipped ones."""
-    pipelines = sorted(catalog.select(settings.worker.pipelines), key=lambda pipeline: pipeline.name in SHIPPED_TABLES)
-    names = {pipeline.name for pipeline in pipelines}
-    tables = catalog.load_facet(ApiFacet).describe_tables(pipelines, series_by_id(catalog, "").tables)
+    """Describe the views and tables that ``worker.pipelines`` selects."""
     views = catalog.select_views(settings.worker.pipelines)
     stored_tables = catalog.select_tables(settings.worker.pipelines)
-    graph = describe_graph(catalog, pipelines, views, stored_tables)
-    if settings.sink.raw_readings:
-        tables.append(
-            RAW_READINGS.model_copy(update={"latest": _LATEST_READINGS if _LATEST_READINGS in names else None})
-        )
+    graph = describe_graph(catalog, views, stored_tables)
+    series = describe_series(views)
     return DeclarationAnswer(
-        tables=tables,
         views=[
             DeclaredView(
                 name=view.name,
                 sql=view.declared.text,
                 sql_types=dict(view.layout.columns),
                 cql=format_read_statement(view.layout, settings.cassandra.keyspace),
+                series=series.get(view.name),
             )
             for view in views
         ],

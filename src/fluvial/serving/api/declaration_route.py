@@ -15,6 +15,6 @@ declaration_router = APIRouter(responses=PROBLEMS)
 
 @declaration_router.get("/v1/declaration", response_model=DeclarationAnswer, summary="Declarations")
 async def declaration(parameters: Annotated[NoParameters, Query()], api: CurrentApi, access: Caller) -> Response:
-    """The SQL of views, the windows and aggregates of pipelines, and the graph that connects them with tables and topics."""
+    """The SQL of views, how their measures relate, and the graph that connects them with tables and topics."""
     text = api.declaration.visible_to(access).model_dump_json()
     return Response(text, media_type="application/json", headers=REVALIDATED)

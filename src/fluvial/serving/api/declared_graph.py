@@ -2,34 +2,24 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from fluvial.serving.api.engine import ApiFacet
-from fluvial.serving.api.graph_nodes import GraphInput, GraphNode, PlanStep, list_topic_nodes
+from fluvial.serving.api.graph_nodes import GraphInput, GraphNode, PlanStep
 from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 from fluvial.stream_apps.plan.views.costs import describe_node, estimate_costs, name_strategy
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
-def describe_graph(
-    catalog: Catalog,
-    pipelines: Sequence[PipelineOutline],
-    views: Sequence[PlannedView] = (),
-    tables: Sequence[SqlTable] = (),
-) -> list[GraphNode]:
-    """Return the nodes of some of a catalog's pipelines, views and tables, of what they read, and of their alert rules."""
-    engine = catalog.load_facet(ApiFacet)
-    nodes = {node.id: node for node in engine.list_nodes(catalog, pipelines)}
-    nodes |= {node.id: node for table in tables for node in _nodes_of_table(table, catalog)}
+def describe_graph(catalog: Catalog, views: Sequence[PlannedView], tables: Sequence[SqlTable]) -> list[GraphNode]:
+    """Return the nodes of some of a catalog's views and tables, of their external sources, and of their alert rules."""
+    nodes = {node.id: node for table in tables for node in _nodes_of_table(table, catalog)}
     result_topics = {view.name: view.result_topic for view in views}
     nodes |= {view.result_topic: _describe_view(view, result_topics) for view in views}
-    rules = engine.list_rule_nodes(catalog, pipelines)
-    rules += [
+    rules = [
         GraphNode(
-            id=f"rule:{view.name}",
+            id=f"rule:{view.declared.rule_name}",
             kind="rule",
-            name=view.name,
+            name=view.declared.rule_name,
             details="an alert for each row",
             inputs=[GraphInput(node=view.result_topic)],
         )
@@ -40,13 +30,27 @@ def describe_graph(
 
 
 def _nodes_of_table(table: SqlTable, catalog: Catalog) -> Iterator[GraphNode]:
-    *external, node = list_topic_nodes(table.topic, catalog)
-    yield from external
+    inputs = []
+    if source := catalog.event_topics[table.topic].source:
+        theirs = source.topic
+        inputs.append(GraphInput(node=f"external:{theirs}"))
+        yield GraphNode(
+            id=inputs[0].node, kind="external", name=theirs, details=source.format, topic=theirs, reads=[theirs]
+        )
     if table.primary_key:
         details = f"primary key {', '.join(table.primary_key)}"
     else:
         details = f"events by {', '.join(filter(None, (table.key, table.time)))}".removesuffix(" by ")
-    yield node.model_copy(update={"table": table.name, "details": details})
+    yield GraphNode(
+        id=table.topic,
+        kind="topic",
+        name=table.topic.removeprefix(catalog.kafka.topic_prefix),
+        details=details,
+        inputs=inputs,
+        topic=table.topic,
+        reads=[table.topic],
+        table=table.name,
+    )
 
 
 def _list_inputs(reader: View, view: PlannedView, result_topics: Mapping[str, str]) -> Iterator[str]:

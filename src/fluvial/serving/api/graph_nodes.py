@@ -1,13 +1,10 @@
 """The nodes of the declared graph."""
 
-from collections.abc import Iterator
 from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from fluvial.stream_apps.plan.graph import Catalog
-
-NodeKind = Literal["external", "topic", "lookup", "join", "pipeline", "view", "rule"]
+NodeKind = Literal["external", "topic", "view", "rule"]
 
 
 class GraphInput(BaseModel):
@@ -27,7 +24,7 @@ class PlanStep(BaseModel):
 
 
 class GraphNode(BaseModel):
-    """A declared topic, lookup, join, pipeline, view or alert rule."""
+    """A declared topic, view or alert rule."""
 
     id: str
     kind: NodeKind
@@ -39,24 +36,3 @@ class GraphNode(BaseModel):
     table: str | None = Field(None, description="of a topic: the name in SQL of the table that stores its rows")
     sql: str | None = Field(None, description="the SELECT of a view")
     steps: list[PlanStep] = Field([], description="the plan of a view")
-
-
-def list_topic_nodes(name: str, catalog: Catalog) -> Iterator[GraphNode]:
-    """Yield the node of an event topic, after that of its external source."""
-    topic, inputs = catalog.event_topics[name], []
-    if topic.source is not None:
-        external = f"external:{topic.source.topic}"
-        inputs.append(GraphInput(node=external))
-        theirs = topic.source.topic
-        yield GraphNode(
-            id=external, kind="external", name=theirs, details=topic.source.format, topic=theirs, reads=[theirs]
-        )
-    yield GraphNode(
-        id=name,
-        kind="topic",
-        name=name.removeprefix(catalog.kafka.topic_prefix),
-        details=topic.event,
-        inputs=inputs,
-        topic=name,
-        reads=[name],
-    )

@@ -11,6 +11,7 @@ from fluvial.serving.api.queries import (
     PlannedQuery,
     WholeBody,
     compress_if_large,
+    compute_etag,
     encode_pages,
     make_cursor,
     plan_on_table,
@@ -45,7 +46,8 @@ async def look_up(
     if rows is None:
         return None
     content, is_packed = compress_if_large(_encode(api, planned, rows, form), is_accepted=packed)
-    return WholeBody(content, MEDIA_TYPES[form], len(rows), request.table, None, False, is_packed)
+    etag = None if rows.following or form in STREAMS else compute_etag(content)
+    return WholeBody(content, MEDIA_TYPES[form], len(rows), request.table, etag, is_packed)
 
 
 def _encode(api: Api, planned: PlannedQuery, rows: LookupRows, form: Format) -> bytes:

@@ -10,7 +10,6 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.output.json_values import dumps
 from fluvial.errors import TransportError
 from fluvial.serving.api.live_queues import CatchUp, Subscriber
@@ -37,7 +36,6 @@ class _TableFeed:
     started: asyncio.Event
     users: int = 0
     positions: dict[int, int] = field(default_factory=dict)
-    watermark_ms: int | None = None
     error: Exception | None = None
     task: "asyncio.Task[None] | None" = None
 
@@ -195,8 +193,6 @@ class LiveHub:
                 feed.positions |= {p: end for p, (_, end) in (await reading.bounds()).items()}
                 feed.started.set()
                 async for batch in reading.batches(dict(feed.positions)):
-                    if batch.watermark_ms is not None:
-                        feed.watermark_ms = max(feed.watermark_ms or 0, batch.watermark_ms)
                     feed.positions[batch.partition] = batch.next_offset
                     for subscriber in list(feed.subscribers):
                         subscriber.offer(batch)
@@ -214,7 +210,7 @@ class LiveHub:
     ) -> AsyncGenerator[LiveEvent]:
         if subscriber not in feed.subscribers:
             while not feed.started.is_set():
-                yield ping_event(table, None, after or {})
+                yield ping_event(table, after or {})
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(self.heartbeat_seconds):
                         await feed.started.wait()
@@ -223,7 +219,7 @@ class LiveHub:
                 return
             feed.join(subscriber, after)
         if after is None:
-            yield _heartbeat(table, feed, subscriber)
+            yield ping_event(table, subscriber.sent)
         is_resuming = after is not None
         while True:
             subscriber.arrived.clear()
@@ -249,23 +245,18 @@ class LiveHub:
                 return
             elif is_resuming and not subscriber.is_behind.is_set():
                 is_resuming = False
-                yield _heartbeat(table, feed, subscriber)
+                yield ping_event(table, subscriber.sent)
             else:
                 try:
                     async with asyncio.timeout(self.heartbeat_seconds):
                         await subscriber.arrived.wait()
                 except TimeoutError:
-                    yield _heartbeat(table, feed, subscriber)
+                    yield ping_event(table, subscriber.sent)
 
     @contextlib.asynccontextmanager
     async def _read_in_turn(self, table: str) -> AsyncIterator[LiveReader]:
         async with self._catching_up, self.source.reading(table) as reader:
             yield reader
-
-
-def _heartbeat(table: str, feed: _TableFeed, subscriber: Subscriber) -> LiveEvent:
-    # The watermark depends on all series, also on those that the client may not read.
-    return ping_event(table, None if subscriber.prefix else feed.watermark_ms, subscriber.sent)
 
 
 async def _cancelled(task: "asyncio.Task[None] | None") -> None:
@@ -294,9 +285,9 @@ def event_id(sent: Positions) -> str:
     return ",".join(f"{p}:{offset}" for p, offset in sorted(sent.items()))
 
 
-def ping_event(table: str, watermark_ms: int | None, sent: Positions) -> LiveEvent:
+def ping_event(table: str, sent: Positions) -> LiveEvent:
     """Return a heartbeat."""
-    return LiveEvent("ping", dumps({"table": table, "watermark": _iso(watermark_ms)}), event_id(sent))
+    return LiveEvent("ping", dumps({"table": table}), event_id(sent))
 
 
 def end_event(why: str, sent: Positions) -> LiveEvent:
@@ -318,7 +309,3 @@ def _list_last_events(why: str, sent: Positions) -> list[LiveEvent]:
 def revoked_event(reason: str) -> LiveEvent:
     """Return the last event of a stream whose client has lost access; its last id remains valid for another API key."""
     return LiveEvent("revoked", dumps({"reason": reason}))
-
-
-def _iso(ms: int | None) -> str | None:
-    return None if ms is None else iso_from_ms(ms)

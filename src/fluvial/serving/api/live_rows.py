@@ -22,7 +22,7 @@ def name_cells(cells: Sequence[Any]) -> str:
 class LiveRow:
     """A row: the key of its series as text (`key_text`), the offset after it, its JSON, and the kind of its event.
 
-    That of a view also has its ``identity`` (`ROW`) and ``version``.
+    ``identity`` is its `ROW`, which all of its versions share.
     """
 
     key: str
@@ -35,7 +35,7 @@ class LiveRow:
 
 @dataclass(frozen=True)
 class LiveBatch:
-    """Rows of one partition up to ``next_offset``; ``watermark_ms``: the latest end of a final window among them.
+    """Rows of one partition up to ``next_offset``.
 
     ``gap_offset`` is the offset of the first deletion that is left out because it is erased. Clients may still have its row.
     """
@@ -43,7 +43,6 @@ class LiveBatch:
     partition: int
     rows: tuple[LiveRow, ...]
     next_offset: int
-    watermark_ms: int | None = None
     gap_offset: int | None = None
 
     def select(self, keys: frozenset[str], prefix: str) -> tuple[LiveRow, ...]:

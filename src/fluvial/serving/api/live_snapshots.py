@@ -112,7 +112,7 @@ class SnapshotStream:
         try:
             while not (await asyncio.wait([loading], timeout=self._hub.heartbeat_seconds))[0]:
                 self._check_running()
-                yield ping_event(self._view, None, {})
+                yield ping_event(self._view, {})
         finally:
             loading.cancel()
         positions = loading.result()

@@ -2,8 +2,7 @@
 
 import asyncio
 import time
-from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
@@ -11,21 +10,18 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.base.archive.erased_values import redact_values
-from fluvial.base.archive.events import field_array, field_type
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.schema import SchemaSource
-from fluvial.base.formats.columnar.records import I64, EventColumns, Longs, Mask, RecordColumns, take
+from fluvial.base.formats.columnar.records import I64, EventColumns, Mask, RecordColumns, take
 from fluvial.base.formats.row_versions import MAX_OFFSET, version_of
 from fluvial.base.output.json_values import json_rows
 from fluvial.base.query import key_text
-from fluvial.base.query.plan import limited
 from fluvial.base.results.expiry import compute_expiries
 from fluvial.base.results.key_names import are_cells_ambiguous, name_key
 from fluvial.base.results.layout import ALL_EXACT, EXACT, GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
 from fluvial.base.transport.admin import partition_counts
-from fluvial.base.transport.deletions import blank_fields, is_deletion
-from fluvial.base.transport.erased import ErasedRowFilter, ErasedWindows
+from fluvial.base.transport.deletions import is_deletion
+from fluvial.base.transport.erased import ErasedRowFilter
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.reading import LogReader, open_log_reader
@@ -33,7 +29,6 @@ from fluvial.errors import TransportError
 from fluvial.serving.api.live_rows import LiveBatch, LiveReader, LiveRow, name_cells
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.outlines import PipelineOutline
 
 WAIT_SECONDS = 1.0
 PARTITION_BYTES = 1 << 20
@@ -46,23 +41,16 @@ class ResultTopics:
         self._kafka = kafka
         self._catalog = catalog
         self._schemas = schemas
-        self._pipelines = {p.table.name: p for p in catalog.engine.pipelines}
         self._views = {view.name: view for view in catalog.views}
 
     def tables(self) -> Mapping[str, tuple[str, ...]]:
-        """Return the tables of all declared pipelines and views, with the names of their key columns."""
-        keys = {name: pipeline.table.partition_key for name, pipeline in self._pipelines.items()}
-        keys |= {name: view.layout.key for name, view in self._views.items()}
-        return dict(sorted(keys.items()))
+        """Return all declared views, with the names of their key columns."""
+        return {name: view.layout.key for name, view in sorted(self._views.items())}
 
     def identify(self, table: str) -> object:
-        """Only views change while the API runs."""
+        """Return what an edit of a view changes."""
         view = self._views.get(table)
         return None if view is None else (view.digest, view.layout)
-
-    def topic_of(self, table: str) -> str:
-        """Return a table's result topic."""
-        return (self._views.get(table) or self._pipelines[table]).result_topic
 
     @asynccontextmanager
     async def reading(self, table: str) -> AsyncIterator[LiveReader]:
@@ -71,14 +59,10 @@ class ResultTopics:
         Raises:
             FluvialError: Kafka does not answer, or the topic does not exist.
         """
-        topic = self.topic_of(table)
+        view = self._views[table]
+        topic = view.result_topic
         partitions = (await asyncio.to_thread(partition_counts, self._kafka, {topic}))[topic]
-        schema = self._catalog.schema_of(topic)
-        decoder = Decoder(schema, self._schemas)
-        view = self._views.get(table)
-        rows = (
-            LiveViewEncoder(view.layout, decoder) if view else LiveRowEncoder(self._pipelines[table], schema, decoder)
-        )
+        rows = LiveViewEncoder(view.layout, Decoder(self._catalog.schema_of(topic), self._schemas))
         async with open_log_reader(self._kafka, {topic}, partition_bytes=PARTITION_BYTES) as reader:
             yield _TopicReader(
                 reader, rows, ErasedRowFilter(self._kafka, topic), [(topic, p) for p in range(partitions)]
@@ -88,7 +72,9 @@ class ResultTopics:
 class _TopicReader:
     """An open reader of a result topic."""
 
-    def __init__(self, reader: LogReader, rows: "_Encoder", erased: ErasedRowFilter, places: list[PartitionId]) -> None:
+    def __init__(
+        self, reader: LogReader, rows: "LiveViewEncoder", erased: ErasedRowFilter, places: list[PartitionId]
+    ) -> None:
         self._reader = reader
         self._rows = rows
         self._erased = erased
@@ -114,39 +100,27 @@ class _TopicReader:
         raise TransportError(f"{topic} has more partitions than before", hint="reconnect to read all of them")
 
 
-class _Encoder(ABC):
-    """Converts fetched results to rows as JSON. Records that are not rows are skipped."""
+class LiveViewEncoder:
+    """Converts fetched results to JSON: the view's columns, then the row's identity and version.
 
-    def __init__(self, decoder: Decoder) -> None:
+    A deletion has only key and time. Records that are not rows are skipped.
+    """
+
+    def __init__(self, layout: ViewLayout, decoder: Decoder) -> None:
+        self._layout = layout
         self._decoder = decoder
 
     def of(self, fetched: FetchedBatch, erased: ErasedRowFilter) -> LiveBatch:
         """Return the rows of a batch that are not erased. Call it in a thread."""
         records = fetched.columns()
         rows = self._decoder.decode(records)
-        is_erased = erased.find_erased(records, rows)
-        batch = self.of_columns(records, replace(rows, ok=rows.ok & ~is_erased), fetched.next_offset, erased.windows)
+        is_erased = erased.find_erased(records)
+        batch = self.of_columns(records, replace(rows, ok=rows.ok & ~is_erased), fetched.next_offset)
         if is_erased.any() and len(deletions := records.offset[is_erased & is_deletion(records)]):
             return replace(batch, gap_offset=int(deletions[0]))
         return batch
 
-    @abstractmethod
-    def of_columns(
-        self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
-    ) -> LiveBatch:
-        """Return the rows of decoded results."""
-
-
-class LiveViewEncoder(_Encoder):
-    """Encodes the rows of a view: its columns, then the row's identity and version. A deletion has only key and time."""
-
-    def __init__(self, layout: ViewLayout, decoder: Decoder) -> None:
-        super().__init__(decoder)
-        self._layout = layout
-
-    def of_columns(
-        self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
-    ) -> LiveBatch:
+    def of_columns(self, records: RecordColumns, events: EventColumns, next_offset: int) -> LiveBatch:
         """Return the rows of decoded results."""
         from fluvial.base.results.rows import fields_to_cells  # loads DuckDB
 
@@ -201,37 +175,6 @@ def _list_view_rows(keys: list[str], batch: pa.RecordBatch, next_offsets: I64, v
     ]
 
 
-class LiveRowEncoder(_Encoder):
-    """Encodes the rows of a pipeline."""
-
-    def __init__(self, pipeline: PipelineOutline, schema: Mapping[str, Any], decoder: Decoder) -> None:
-        super().__init__(decoder)
-        self._fields = {f["name"]: f["type"] for f in schema["fields"]}
-        self._key = pipeline.table.partition_key
-        self._aggregates = pipeline.short_form_columns
-
-    def of_columns(
-        self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
-    ) -> LiveBatch:
-        """Return the rows of decoded results."""
-        good = np.flatnonzero(events.ok)
-        columns = {}
-        for name, avro in self._fields.items():
-            column = take(events.columns[name], good)
-            columns[name] = field_array(column, field_type(avro, column))
-        columns = limited(redact_values(columns, erased), self._aggregates)
-        batch = pa.RecordBatch.from_arrays(list(columns.values()), list(columns))
-        keys = _list_key_texts([columns[name] for name in self._key], len(good))
-        rows = list(map(LiveRow, keys, (records.offset[good] + 1).tolist(), json_rows(batch).to_pylist(), strict=True))
-        changes = _mark_deletions(rows, is_deletion(records)[good], batch, blank_fields(self._fields))
-        return LiveBatch(records.partition, changes, next_offset, _watermark(events, good))
-
-
-def _list_key_texts(key_columns: list[Any], row_count: int) -> list[str]:
-    keys = zip(*(column.to_pylist() for column in key_columns), strict=True) if key_columns else [()] * row_count
-    return list(map(key_text, keys))
-
-
 def _mark_deletions(
     rows: list[LiveRow], is_deleted: Mask, batch: pa.RecordBatch, blank: list[str]
 ) -> tuple[LiveRow, ...]:
@@ -241,11 +184,3 @@ def _mark_deletions(
         for row, text in zip(deletions.tolist(), texts, strict=True):
             rows[row] = replace(rows[row], json=text, kind="delete")
     return tuple(rows)
-
-
-def _watermark(events: EventColumns, good: "np.ndarray[tuple[int], np.dtype[np.int64]]") -> int | None:
-    ends, final = events.columns["window_end"], events.columns["final"]
-    assert isinstance(ends, Longs)
-    assert isinstance(final, Longs)
-    closed = ends.values[good][final.values[good] != 0]
-    return int(closed.max()) if len(closed) else None

@@ -26,7 +26,7 @@ class SortedColumn(BaseModel):
 
 
 class TableAnswer(BaseModel):
-    """A table; `window_ms` is null if its rows are not windows of a fixed length, `bucket` if it is not divided by time."""
+    """A table; `window_ms` is the distance between its times if that is fixed, and `bucket` null unless it is divided by time."""
 
     name: str
     key: list[Named]
@@ -38,7 +38,6 @@ class TableAnswer(BaseModel):
         description="that of a view's rows in a query without `order`; if empty, the time"
     )
     window_ms: int | None
-    final: bool
 
 
 class TablesAnswer(BaseModel):
@@ -122,7 +121,7 @@ PROBLEMS: dict[int | str, dict[str, Any]] = {
 ROWS: dict[int | str, dict[str, Any]] = {
     200: {
         "description": "Rows",
-        "headers": {"ETag": {"description": "only if all rows are final", "schema": {"type": "string"}}},
+        "headers": {"ETag": {"description": "unless it is streamed or has a `next`", "schema": {"type": "string"}}},
         "content": {
             MEDIA_TYPES["columns"]: {"schema": _COLUMNS},
             "application/x-ndjson": {"schema": {"type": "string"}},

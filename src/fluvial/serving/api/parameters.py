@@ -22,11 +22,10 @@ from pydantic import BaseModel, ConfigDict, Field
 from fluvial.base.formats.parsing.timestamps import parse_time
 from fluvial.base.query import QueryError, TimeRange, iso, parse_key
 from fluvial.base.query.fill import Method
+from fluvial.base.query.zones import load_zone
 from fluvial.errors import FluvialError
 from fluvial.serving.api.formats import Format
 from fluvial.serving.api.problems import ApiError
-from fluvial.stream_apps.declare.calendars import load_zone
-from fluvial.stream_apps.declare.windows import Window
 
 # The values of clustering columns may be long; servers accept URLs of this length.
 MAX_LENGTH = 16_384
@@ -96,7 +95,7 @@ AUTO = ":auto"
 
 _TABLE = Field(
     max_length=MAX_NAME_LENGTH, pattern=r"^[A-Za-z][A-Za-z0-9_]*(:auto)?$", examples=["sensor_minute"],
-    description="a view or pipeline, as listed by /v1/tables",
+    description="a view, as listed by /v1/tables",
 )  # fmt: skip
 Key = Annotated[str, Field(max_length=MAX_KEY_LENGTH)]
 EXAMPLE = "2026-03-01T12:00:00Z"
@@ -133,7 +132,7 @@ class RowsParameters(Parameters):
 
     table: str = Field(
         max_length=MAX_NAME_LENGTH, pattern=r"^[A-Za-z][A-Za-z0-9_]*(:auto)?$", examples=["sensor_minute"],
-        description="a view or pipeline, as listed by /v1/tables; sensor:auto selects the finest of sensor_… "
+        description="a view, as listed by /v1/tables; sensor:auto selects the finest of sensor_… "
         "with at most max_points rows",
     )  # fmt: skip
     key: list[Key] = Field(
@@ -146,8 +145,7 @@ class RowsParameters(Parameters):
         None,
         alias="from",
         max_length=64,
-        description="start of the time range (RFC 3339); a view or a pipeline of latest events needs no range, nor does "
-        "`order=newest` with a `limit`. With `zone`, and for calendar windows, also a local date or time",
+        description="start of the time range (RFC 3339); a view needs no range. With `zone`, also a local date or time",
         examples=[EXAMPLE],
     )
     to: str | None = Field(None, max_length=64, description=_TO.description, examples=[_END_EXAMPLE])
@@ -265,10 +263,8 @@ class RowsRequest:
         return json.dumps([self.table, self.keys, span, self.columns, self.order, points, *filling])
 
 
-def rows_request(
-    parameters: RowsParameters, *, streams: bool, limits: Limits, window: Window | None = None
-) -> RowsRequest:
-    """Validate the parameters of a request; ``window`` is that of its table.
+def rows_request(parameters: RowsParameters, *, streams: bool, limits: Limits) -> RowsRequest:
+    """Validate the parameters of a request.
 
     Raises:
         ApiError: a parameter is invalid. Whether it matches the table is checked later.
@@ -282,11 +278,10 @@ def rows_request(
     for name, value in (("max_age", parameters.max_age), ("step", parameters.step)):
         if value is not None and parameters.fill is None:
             raise ApiError("bad-parameter", f"{name} has no effect without fill", where=name, hint="add fill=previous")
-    zone = parameters.zone if parameters.zone is not None or window is None else window.time_zone
     return RowsRequest(
         parameters.table,
         keys(parameters.key, limits.keys),
-        _optional_span(parameters.from_, parameters.to, None if zone is None else _zone(zone)),
+        _optional_span(parameters.from_, parameters.to, None if parameters.zone is None else _zone(parameters.zone)),
         _columns(parameters.columns),
         parameters.order,
         limit,

@@ -23,7 +23,7 @@ KINDS: Mapping[str, tuple[int, str]] = {
     "expired-cursor": (410, "Expired cursor"),
     "unauthenticated": (401, "Authentication required"),
     "forbidden": (403, "Permission denied"),
-    "unknown-table": (404, "Unknown view, pipeline or table"),
+    "unknown-table": (404, "Unknown view or table"),
     "unknown-path": (404, "Not found"),
     "bad-method": (405, "Method not allowed"),
     "not-acceptable": (406, "Unsupported format"),

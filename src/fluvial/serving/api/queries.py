@@ -17,7 +17,6 @@ from threading import Lock
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
 from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 
@@ -26,7 +25,7 @@ from fluvial.base.formats.parsing.timestamps import datetime_from_ms, ms_from_da
 from fluvial.base.formats.quoting import part_text
 from fluvial.base.output.json_values import dumps, json_rows
 from fluvial.base.output.tabular import in_zone
-from fluvial.base.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, key_text, plan
+from fluvial.base.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, key_text, plan, resolve
 from fluvial.base.query.fill import (
     Fill,
     FillingReader,
@@ -36,7 +35,9 @@ from fluvial.base.query.fill import (
     seen_in_catalogue,
 )
 from fluvial.base.query.plan import DroppedColumnError, NoAnswerError, QueryTooLargeError
+from fluvial.base.query.tables import name_family
 from fluvial.base.query.views.read_blocks import RemovedViewError
+from fluvial.base.query.zones import load_zone
 from fluvial.errors import FluvialError
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.capacity import ThreadShare
@@ -45,14 +46,7 @@ from fluvial.serving.api.live_rows import name_cells
 from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
-from fluvial.stream_apps.declare.calendars import load_zone
-from fluvial.stream_apps.declare.windows import AlignedWindow, Window
 
-# Columns that are also read, to determine whether the response can still change.
-_SETTLED = ("window_end", "final")
-# Events no longer change a settled response, but replays can, and so can a sink that repeats a rejected batch after writing
-# newer rows.
-SETTLED_SECONDS = 60
 GZIP_LEVEL = 1
 MIN_GZIP_BYTES = 1_000
 
@@ -68,7 +62,7 @@ class OutdatedPlanError(ApiError):
 
 @dataclass(frozen=True, slots=True)
 class PlannedQuery:
-    """A planned query of a table; ``query`` reads some more columns than the response's ``columns``."""
+    """A planned query of a table, and how its response shows the rows."""
 
     table: QueryTable
     query: Query
@@ -99,9 +93,8 @@ def plan_query(
     request: RowsRequest,
     cursors: CursorSigner,
     access: ReadAccess,
-    windows: Mapping[str, Window] | None = None,
 ) -> PlannedQuery:
-    """Find the table, validate the request against it, and plan the query. ``windows`` are those of the declared tables.
+    """Find the table, validate the request against it, and plan the query.
 
     Raises:
         ApiError: a table or column does not exist, a key does not match, access is denied, or the cursor is invalid.
@@ -109,7 +102,7 @@ def plan_query(
     place = cursors.read(request.canonical, request.cursor) if request.cursor is not None else None
     table = _table(reader, request, None if place is None else place[0], access)
     after = None if place is None else _position(place)
-    return plan_on_table(table, request, access, after, (windows or {}).get(table.name))
+    return plan_on_table(table, request, access, after)
 
 
 def repeat_after_edit[T](reader: ApiReader, plan_and_read: Callable[[], T]) -> T:
@@ -126,13 +119,12 @@ def plan_on_table(
     request: RowsRequest,
     access: ReadAccess,
     after: Position | None = None,
-    window: Window | None = None,
 ) -> PlannedQuery:
     """Like `plan_query`, for a table that the caller may read."""
     asks_for_newest = request.order == "newest" and request.limit > 0 and request.fill is None
     if request.span is None and table.needs_range and not asks_for_newest:
         raise missing_bound("from")
-    table, fill = _filled(table, request, window)
+    table, fill = _filled(table, request)
     if request.span is None and fill:
         raise missing_bound("from")
     _check_columns(table, request)
@@ -141,14 +133,12 @@ def plan_on_table(
     columns = tuple(name for name, _ in table.visible_columns)
     if request.columns:
         columns = tuple(dict.fromkeys((*keyed, *table.implied_columns, *request.columns)))
-    known = {name for name, _ in table.columns}
-    read = (*columns, *(c for c in _SETTLED if c in known))
     span = request.span
     if span and request.zone:
         span = TimeRange(*(table.localize(bound, load_zone(request.zone)) for bound in (span.begin, span.end)))
     try:
         query = plan(
-            table, request.keys, span, columns=tuple(dict.fromkeys(read)), order=request.order,
+            table, request.keys, span, columns=columns, order=request.order,
             limit=request.limit, after=after, default_order="oldest",
         )  # fmt: skip
     except KeyTextError as e:
@@ -161,12 +151,11 @@ def plan_on_table(
     return PlannedQuery(table, query, columns, request.canonical, request.consistency, fill, request.zone)
 
 
-def _filled(table: QueryTable, request: RowsRequest, window: Window | None) -> tuple[QueryTable, Fill | None]:
+def _filled(table: QueryTable, request: RowsRequest) -> tuple[QueryTable, Fill | None]:
     if request.fill is None:
         return table, None
-    aligned = window if isinstance(window, AlignedWindow) else None
     try:
-        return filled_table(table), parse_fill(table, aligned, request.fill, request.max_age, request.step)
+        return filled_table(table), parse_fill(table, request.fill, request.max_age, request.step)
     except FluvialError as e:
         where = "fill" if isinstance(e, QueryError) else "max_age"
         raise ApiError("bad-parameter", e.message[:300], where=where, hint=e.hint) from None
@@ -269,7 +258,7 @@ def find_table(tables: Sequence[QueryTable], name: str, access: ReadAccess) -> Q
             return table
     names = ", ".join(t.name for t in tables if access.may_read(t.name))
     hint = f"available: {names or 'none'}. /v1/sql reads the tables of CREATE TABLE"
-    raise ApiError("unknown-table", f"there is no view or pipeline {name}", where="table", hint=hint)
+    raise ApiError("unknown-table", f"there is no view {name}", where="table", hint=hint)
 
 
 def check_keys(table: str, names: Sequence[str], keys: Sequence[tuple[str, ...]]) -> None:
@@ -306,22 +295,13 @@ def _table(reader: ApiReader, request: RowsRequest, chosen: str | None, access: 
     if request.span is None:
         raise missing_bound("from")
     base, known = request.table.removesuffix(AUTO), tables(reader)
-    family = [t for t in known if t.name.rpartition("_")[0] == base]
-    readable = [t for t in family if access.may_read(t.name)]
-    if family and not readable:
+    family = [t for t in known if name_family(t) == base]
+    if family and not any(access.may_read(t.name) for t in family):
         access.check_table(family[0].name)
     try:
-        return reader.finest(readable, base, request.span, request.max_points)
+        return resolve([t for t in known if access.may_read(t.name)], base, request.span, request.max_points)
     except QueryError as e:
-        if isinstance(e, NoAnswerError):
-            raise unavailable(e, request.table) from e
-        bases = sorted(
-            {t.name.rpartition("_")[0] for t in known if t.window_ms is not None and access.may_read(t.name)}
-        )
-        raise ApiError(
-            "unknown-table", f"there is no view or pipeline {base}_minute, {base}_hour or similar", where="table",
-            hint=f"available: {', '.join(bases) or 'none'}",
-        ) from None  # fmt: skip
+        raise ApiError("unknown-table", e.message, where="table", hint=e.hint) from None
 
 
 def _check_columns(table: QueryTable, request: RowsRequest) -> None:
@@ -364,23 +344,18 @@ def _from_json(value: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class WholeBody:
-    """A complete response. ``etag`` is only set if all rows are final and there is no cursor, which differs each time.
-
-    ``settled``: in addition, no event can add a row.
-    """
+    """A complete response. It has no ``etag`` if it has a cursor, which differs each time."""
 
     content: bytes
     media_type: str
     rows: int
     table: str
     etag: str | None
-    settled: bool
     packed: bool
 
     def headers(self) -> dict[str, str]:
         """Return its headers. Only private caches may store it, because the API key decides who gets it."""
-        headers = {"Cache-Control": f"private, max-age={SETTLED_SECONDS}" if self.settled else "private, no-cache"}
-        headers["Vary"] = "Accept, Accept-Encoding, Authorization"
+        headers = {"Cache-Control": "private, no-cache", "Vary": "Accept, Accept-Encoding, Authorization"}
         if self.etag:
             headers["ETag"] = self.etag
         if self.packed:
@@ -399,15 +374,14 @@ def whole_body(
     found = list(pages(reader, planned.query, planned.consistency, planned.fill))
     rows = sum(p.batch.num_rows for p in found)
     cursor = next_cursor(reader, planned, rows, found[-1].last if found else None, cursors)
-    plain_content = encode_pages(planned, found, form, cursor).encode()
-    content, packed = compress_if_large(plain_content, is_accepted=packed)
-    etag = None
-    final = cursor is None and planned.table.final and _all_final(found)
-    if final:
-        digest = hashlib.sha256(plain_content).hexdigest()[:32]
-        etag = f'"{digest}{"-gzip" if packed else ""}"'
-    settled = final and _is_settled(planned, found)
-    return WholeBody(content, MEDIA_TYPES[form], rows, planned.table.name, etag, settled, packed)
+    content, packed = compress_if_large(encode_pages(planned, found, form, cursor).encode(), is_accepted=packed)
+    etag = None if cursor else compute_etag(content)
+    return WholeBody(content, MEDIA_TYPES[form], rows, planned.table.name, etag, packed)
+
+
+def compute_etag(content: bytes) -> str:
+    """Return the ETag of a body as it is sent."""
+    return f'"{hashlib.sha256(content).hexdigest()[:32]}"'
 
 
 def compress_if_large(content: bytes, *, is_accepted: bool) -> tuple[bytes, bool]:
@@ -466,30 +440,6 @@ def _columns(planned: PlannedQuery, found: list[Page], cursor: str | None) -> st
         arrays = (f"{label}:[{','.join(parts)}]" for label, parts in zip(labels, columns, strict=True))
         series.append(f'{{"key":{dumps(planned.key_texts(number))},"columns":{{{",".join(arrays)}}}}}')
     return f'{{{_head(planned)},"series":[{",".join(series)}],"next":{dumps(cursor)}}}'
-
-
-def _all_final(found: list[Page]) -> bool:
-    if not found or "final" not in found[0].batch.schema.names:
-        return False
-    return all(pc.all(p.batch.column("final")).as_py() for p in found)
-
-
-def _is_settled(planned: PlannedQuery, found: list[Page]) -> bool:
-    """Return whether each key has a final row whose window ends at or after the range: no event can change earlier rows.
-
-    If several series share a key (the sensors of a site), the row of one does not prove this for the others.
-    """
-    if planned.table.window_ms is None or planned.table.then or "window_end" not in found[0].batch.schema.names:
-        return False
-    latest: dict[int, float] = {}
-    for page in found:
-        ends, begin = page.batch.column("window_end").cast(pa.int64()).to_numpy(zero_copy_only=False), 0
-        for number, end in page.runs:
-            # Rows are ordered by time, so the latest end is that of the first or the last row.
-            latest[number] = max(latest.get(number, 0), ends[begin], ends[end - 1])
-            begin = end
-    until = planned.query.range.end.timestamp() * 1_000
-    return planned.query.after is None and all(latest.get(i, 0) >= until for i in range(len(planned.query.keys)))
 
 
 class ChunkReader:

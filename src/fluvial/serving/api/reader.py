@@ -20,9 +20,7 @@ from fluvial.base.query import (
     QueryTable,
     TimeRange,
     describe_tables,
-    non_empty_tables,
     read_pages,
-    resolve,
     series,
 )
 from fluvial.base.query.key_lookups.statements import LoopSession
@@ -38,7 +36,6 @@ from fluvial.settings import ApiSettings, CassandraSettings
 from fluvial.stream_apps.plan.graph import Catalog
 
 TABLES_SECONDS = 1.0
-FILLED_SECONDS = 10.0
 # Limits of what a stream holds for a slow client. With the reader's defaults, 50 streams of 200 keys each took 1.2 GB.
 STREAM_ROWS = 5_000
 STREAMED_AHEAD = 8
@@ -55,10 +52,6 @@ class ApiReader(Protocol):
 
     def reload_tables(self) -> None:
         """Forget all that is cached about the tables."""
-        ...
-
-    def finest(self, tables: Sequence[QueryTable], base: str, span: TimeRange, max_points: int) -> QueryTable:
-        """Return the finest of the tables ``<base>_…`` with at most ``max_points`` rows per key in a time range."""
         ...
 
     def pages(self, query: Query, consistency: str | None) -> Iterator[Page]:
@@ -138,8 +131,6 @@ class CassandraReader:
         self._until = 0.0
         #: Those of SQL. Searches for keys share them.
         self.view_readers: Mapping[str, LazyViewReader] = {}
-        # By table: whether it has rows, and until when this is considered valid.
-        self._has_rows: dict[str, tuple[float, bool]] = {}
 
     def tables(self) -> Sequence[QueryTable]:
         """Return the tables that can be read by key and time. The result is cached for one second."""
@@ -163,17 +154,6 @@ class CassandraReader:
             self._session.execute("SELECT key FROM system.local")
         except DRIVER_ERRORS as e:
             raise NoAnswerError(f"Cassandra does not answer: {type(e).__name__}") from None
-
-    def finest(self, tables: Sequence[QueryTable], base: str, span: TimeRange, max_points: int) -> QueryTable:
-        """Return the finest of the tables ``<base>_…`` that has at most ``max_points`` rows per key in a range.
-
-        Empty tables are ignored unless all are empty: raw readings are only stored if the sink is configured to.
-        """
-        now = time.monotonic()
-        unknown = [t for t in tables if self._has_rows.get(t.name, (0.0, False))[0] <= now]
-        filled = non_empty_tables(self._session, unknown)
-        self._has_rows |= {t.name: (now + FILLED_SECONDS, t in filled) for t in unknown}
-        return resolve([t for t in tables if self._has_rows[t.name][1]] or tables, base, span, max_points)
 
     def pages(self, query: Query, consistency: str | None) -> Iterator[Page]:
         """Yield the rows of a query. Streams are read in small batches, as rows wait in memory for the client."""

@@ -62,16 +62,18 @@ tables_router = APIRouter(responses=PROBLEMS)
 async def tables(
     parameters: Annotated[NoParameters, Query()], request: Request, api: CurrentApi, access: Caller
 ) -> Response:
-    """Lists all views and pipelines that the caller may read, with key, columns and window length."""
+    """Lists all views that the caller may read, with key, columns and window length."""
     found = await api.run_query(request, access, partial(queries.tables, api.reader))
-    return JSONResponse({"tables": [_shown(t) for t in found if access.may_read(t.name)]}, headers=REVALIDATED)
+    return JSONResponse(
+        {"tables": [describe_for_clients(t) for t in found if access.may_read(t.name)]}, headers=REVALIDATED
+    )
 
 
 @tables_router.get("/v1/series", response_model=SeriesAnswer, summary="Series")
 async def series(
     parameters: Annotated[SeriesParameters, Query()], request: Request, api: CurrentApi, access: Caller
 ) -> Response:
-    """The keys that have rows in a view or pipeline, with their first and last hour, ordered by text unless it has no time."""
+    """The keys that have rows in a view, with their first and last hour, ordered by text unless it has no time."""
     canonical = json.dumps(["series", parameters.table, parameters.prefix])
     after = api.cursors.read(canonical, parameters.cursor) if parameters.cursor is not None else None
 
@@ -105,7 +107,8 @@ def _texts(table: Any, name: str) -> list[str]:
     return list(json_cells(column.chunk(0)).to_pylist()) if column.num_chunks else []
 
 
-def _shown(table: QueryTable) -> dict[str, Any]:
+def describe_for_clients(table: QueryTable) -> dict[str, Any]:
+    """Return the entry of a table in /v1/tables."""
     return {
         "name": table.name,
         "key": [{"name": name, "type": kind} for name, kind in table.key],
@@ -115,7 +118,6 @@ def _shown(table: QueryTable) -> dict[str, Any]:
         "needs_key": table.needs_key,
         "order": [{"column": key.column, "is_descending": key.is_descending} for key in table.own_order],
         "window_ms": table.window_ms,
-        "final": table.final,
     }
 
 
@@ -129,14 +131,12 @@ async def query(
     """Rows of some keys with from ≤ time < to, key by key. A view needs no range and, without a bucket, no key.
 
     JSON responses have at most `limit` rows, and the cursor of the next response in `next`; ndjson, csv and arrow are
-    streamed and contain all rows, unless there is a limit. A response has an ETag if all of its rows are final.
+    streamed and contain all rows, unless there is a limit. A JSON response without `next` has an ETag.
     A view has all events that were acknowledged before the time in the header `Fluvial-Complete-Through`.
     """
     form = negotiate(parameters.format, request.headers.get("accept"))
     packed = accepts_gzip(request.headers.get("accept-encoding"))
-    wanted = rows_request(
-        parameters, streams=form in STREAMS, limits=api.limits, window=api.windows.get(parameters.table)
-    )
+    wanted = rows_request(parameters, streams=form in STREAMS, limits=api.limits)
     freshness = await _await_freshness(request, api, access, parameters)
     began = time.perf_counter()
     body = await look_up(api, access, wanted, form, packed=packed)
@@ -176,7 +176,7 @@ async def _await_freshness(
 
 def _whole_body(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool) -> WholeBody:
     began = time.perf_counter()
-    planned = plan_query(api.reader, wanted, api.cursors, access, api.windows)
+    planned = plan_query(api.reader, wanted, api.cursors, access)
     body = whole_body(api.reader, planned, form, api.cursors, packed=packed)
     api.counts.query_seconds.labels(body.table).observe(time.perf_counter() - began)
     return body
@@ -200,7 +200,7 @@ async def _streamed_response(
 
 def _encode_stream(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool) -> Iterator[bytes]:
     def begin_reading() -> tuple[PlannedQuery, Iterator[pa.RecordBatch]]:
-        planned = plan_query(api.reader, wanted, api.cursors, access, api.windows)
+        planned = plan_query(api.reader, wanted, api.cursors, access)
         rows = batches(api.reader, planned)
         first = list(islice(rows, 1))
         return planned, chain(iter(first), rows)  # the iterator frees that batch once it is sent
@@ -218,7 +218,7 @@ RETRY_MS = 2_000
 async def live(
     parameters: Annotated[LiveParameters, Query()], request: Request, api: CurrentApi, access: Caller
 ) -> Response:
-    """Server-sent events: `row` (one row as JSON), `delete`, `ping` (with the latest watermark), `gap`, `dropped`, `revoked`.
+    """Server-sent events: `row` (one row as JSON), `delete`, `ping`, `gap`, `dropped`, `revoked`.
 
     The id of an event contains the position in each partition of the result topic. To resume there, send it as Last-Event-ID.
 
@@ -256,12 +256,7 @@ async def live(
         stored = api.stored_views.open(parameters.table, parts if tables[parameters.table] else [])
         subscription = SnapshotStream(api.live, parameters.table, stored, key_texts, access.begin).subscribe()
     else:
-        raise ApiError(
-            "bad-parameter",
-            f"{parameters.table} is a pipeline, and only views have snapshots",
-            where="snapshot",
-            hint="subscribe without it, and then read a time range from /v1/query",
-        )
+        raise ApiError("unavailable", "this API has no snapshots", where="snapshot", hint="subscribe without one")
     async with AsyncExitStack() as stack:
         stack.enter_context(api.capacity.subscribe(api.access_control.key_name(access), api.live.free_places))
         events = await stack.enter_async_context(subscription)
@@ -272,10 +267,10 @@ async def live(
 async def status(parameters: Annotated[NoParameters, Query()], api: CurrentApi, access: Caller) -> Response:
     """Problems, servers, the freshness of views, the rates of topics, the lag of consumer groups, and the ledger."""
     access.check_table(STATUS_PERMISSION)
-    if api.pipeline is None:
+    if api.status is None:
         raise ApiError("unavailable", "this API does not monitor the deployment")
     try:
-        found = await asyncio.to_thread(api.pipeline)
+        found = await asyncio.to_thread(api.status)
     except FluvialError as e:
         raise ApiError("unavailable", e.message[:300], hint=e.hint, retry_after_seconds=5) from e
     shown = found if access.may_read_events else api.hide_record_errors(found)

@@ -118,7 +118,6 @@ async def sql(
         '"max_read": {}',
         access.permissions,
         types,
-        zone_option='"zone": "{}"',
         warn=warnings.append,
     )
     is_packed = formats.accepts_gzip(request.headers.get("accept-encoding"))

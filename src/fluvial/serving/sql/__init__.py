@@ -1,4 +1,4 @@
-"""SQL over stored tables, results, lookups, alerts, the list of series, and archives.
+"""SQL over stored tables, views, alerts, the list of series, and archives.
 
 DuckDB parses, plans and runs a statement in a `sandbox` process. `statements` checks what it has parsed, and `demands` reads
 from its plan which rows and columns of each table are needed. The `sources` of the tables supply only those.

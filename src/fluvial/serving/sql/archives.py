@@ -17,7 +17,6 @@ from fluvial.base.results.layout import GENERATION
 from fluvial.errors import FluvialError
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Alternative, Condition
 from fluvial.serving.sql.demands import Demand
-from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import has_prefix
 from fluvial.serving.sql.sources import BATCH_ROWS, Advance, Permissions, Source, TableScan
 from fluvial.stream_apps.declare.topics import Topic
@@ -25,7 +24,6 @@ from fluvial.stream_apps.declare.topics import Topic
 # The estimate is based on at most so many files.
 SAMPLED_FILES = 16
 _ERROR = "decode_error"
-_VERSION = ("final", "generation", "source_offset")
 _TYPES = {"text": pa.string(), "integer": pa.int64(), "number": pa.float64(), "boolean": pa.bool_()}
 _LOGICAL_TYPES = {"timestamp-millis": UTC_MS, "timestamp-micros": pa.timestamp("us", "UTC"), "date": pa.date32()}
 
@@ -52,29 +50,6 @@ class ArchiveFiles:
     topic: str
     content: str
     command: str
-
-
-class ArchivedResults(Source):
-    """The newest version of each archived row of a pipeline, unless it is a deletion."""
-
-    def __init__(self, location: str, topic: str, stored: ResultSource) -> None:
-        command = f"fluvial archive --results {stored.table.name}"
-        self._archive = ArchiveFiles(location, topic, "results", command)
-        self.schema = stored.schema
-        # All versions of a row have the same key and time, so conditions on these keep all of them or none.
-        self.key, self.time, self.zone = stored.key, stored.time, stored.zone
-        self._identity = (*stored.key, *stored.table.then, stored.table.time)
-        identity = ", ".join(f'"{name}"' for name in self._identity)
-        self.view = (
-            f"SELECT * FROM {{rows}} QUALIFY final AND 1 = row_number() OVER "  # noqa: S608 (declared names)
-            f"(PARTITION BY {identity} ORDER BY generation DESC, source_offset DESC, final NULLS FIRST)"
-        )
-
-    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
-        """List the files."""
-        columns = demand.columns | {*self._identity, *_VERSION}
-        schema = pa.schema([field for field in self.schema if field.name in columns])
-        return ArchiveScan(self._archive, self, schema, demand.condition, permissions.prefix, {})
 
 
 class ArchivedEvents(Source):

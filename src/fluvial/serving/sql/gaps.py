@@ -19,23 +19,21 @@ from fluvial.serving.sql.series import DistinctSeries, catalogued_series, series
 from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
 from fluvial.serving.sql.statements import FilledTable
 from fluvial.serving.sql.store import SERIES_SCHEMA
-from fluvial.stream_apps.declare.windows import AlignedWindow
 
 
-class FilledResultTable(Source):
-    """A result table without gaps. It has rows for all times, so a statement must limit them."""
+class FilledView(Source):
+    """A view without gaps. It has rows for all times, so a statement must limit them."""
 
     def __init__(self, stored: Source, call: FilledTable) -> None:
         """Check the arguments.
 
         Raises:
-            StatementError: the table has no regular windows, or the method or the age is invalid.
+            StatementError: the table is no view with regular times, or the method or the age is invalid.
         """
         if not isinstance(stored, ResultSource):
-            raise StatementError(f"fill_gaps: {call.table} is no view or pipeline", hint="name a view or a pipeline")
-        window = stored.window if isinstance(stored.window, AlignedWindow) else None
+            raise StatementError(f"fill_gaps: {call.table} is no view", hint="name a materialized view")
         try:
-            self.fill = parse_fill(stored.table, window, call.method, call.max_age or None, call.step or None)
+            self.fill = parse_fill(stored.table, call.method, call.max_age or None, call.step or None)
             self.table = filled_table(stored.table)
         except FluvialError as error:
             raise StatementError(f"fill_gaps: {error.message}", hint=error.hint) from None
@@ -44,7 +42,6 @@ class FilledResultTable(Source):
         self.sql_types = stored.sql_types
         self.key = stored.key
         self.time = stored.table.time
-        self.zone = stored.zone
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Find the series, including those without rows in the range."""
@@ -63,7 +60,7 @@ class FilledResultTable(Source):
 
 
 class _FilledScan(TableScan):
-    def __init__(self, source: FilledResultTable, demand: Demand, series: DistinctSeries) -> None:
+    def __init__(self, source: FilledView, demand: Demand, series: DistinctSeries) -> None:
         self._source = source
         self._series = series
         self._columns = tuple(name for name in source.schema.names if name in demand.columns or name == source.time)

@@ -1,4 +1,4 @@
-"""Result tables and alerts in SQL: from a demand to the partitions that have its rows."""
+"""Cassandra tables in SQL: from a demand to the partitions that have its rows."""
 
 from collections.abc import Iterator, Sequence
 from datetime import date
@@ -10,7 +10,6 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.base.query import QueryTable
-from fluvial.base.query.plan import limited, limits
 from fluvial.base.query.tables import SHARDS
 from fluvial.base.results.layout import BUCKET_DTYPES
 from fluvial.serving.alerts.stored import TABLE as ALERTS
@@ -19,8 +18,6 @@ from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.series import DistinctSeries, catalogued_series, listed_series, series_filter
 from fluvial.serving.sql.sources import Advance, Permissions, Source, TableScan
 from fluvial.serving.sql.store import Partitions, ScanOptions, Store
-from fluvial.stream_apps.declare.tables import MAX_PARTITION_ROWS
-from fluvial.stream_apps.declare.windows import Window
 
 # Up to this number of buckets per key, reading them all is quicker than asking the catalogue which ones exist.
 FEW_BUCKETS = 8
@@ -29,6 +26,8 @@ SAMPLED_SERIES = 2_000
 SAMPLED_PARTITIONS = 32
 # Reading an empty partition takes about as long as reading this number of rows.
 ROWS_PER_EMPTY_PARTITION = 10
+# Partitions are assumed to be no larger. A statement that could exceed its limit with such ones gets an estimate.
+MAX_PARTITION_ROWS = 100_000
 
 
 def table_schema(table: QueryTable) -> pa.Schema:
@@ -38,16 +37,14 @@ def table_schema(table: QueryTable) -> pa.Schema:
 
 
 class ResultSource(Source):
-    """A table in Cassandra. ``window`` is that of its pipeline, if that is declared."""
+    """A plain table in Cassandra, such as ``alerts``. `ViewTable` extends it."""
 
-    def __init__(self, store: Store, table: QueryTable, window: Window | None) -> None:
+    def __init__(self, store: Store, table: QueryTable) -> None:
         self.store = store
         self.table = table
-        self.window = window
         self.schema = table_schema(table)
         self.key = tuple(name for name, _ in table.key)
         self.time = table.time or None
-        self.zone = window.time_zone if window else None
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Find the partitions to read."""
@@ -77,9 +74,9 @@ class _Reads:
             series = series.filter(np.maximum(series.begin, series.first) < np.minimum(series.end, series.after))
         self.series = series
         # The catalogue only chooses buckets. A bucket is read for the whole range, in case its entry is being written.
-        self.begin, self.end = np.maximum(series.begin, series.first), np.minimum(series.end, series.after)
-        self.first = self._bucket_numbers(self.begin)
-        self.counts = self._bucket_numbers(self.end - 1) - self.first + 1
+        begin, end = np.maximum(series.begin, series.first), np.minimum(series.end, series.after)
+        self.first = self._bucket_numbers(begin)
+        self.counts = self._bucket_numbers(end - 1) - self.first + 1
         self.total = int(self.counts.sum())
 
     def sample(self) -> list[Partitions]:
@@ -138,7 +135,7 @@ class ResultScan(TableScan):
         self._entries: list[pa.Table] = []
         # The reads on which estimates are based, and how many times as many there are.
         self._known, self._scale = self._first_reads()
-        self.most_rows = self._scale * self._most_rows(self._known)
+        self.most_rows = self._scale * self._known.total * MAX_PARTITION_ROWS
 
     @property
     def most_buckets(self) -> int:
@@ -156,8 +153,7 @@ class ResultScan(TableScan):
     def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
         """Yield the rows."""
         table, reads = self._table, self._all_reads
-        needed = self._demand.columns | limits(table.aggregates, self._demand.columns)
-        needed |= {"pipeline", "key"} if self._filters_alerts else set()
+        needed = self._demand.columns | ({"pipeline", "key"} if self._filters_alerts else set())
         # In the table's order, so that there are fewer statements to prepare.
         columns = [name for name in table.cell_types if name in needed]
         reading = ScanOptions(table, columns, lambda done: advance(done / reads.total), self._demand.stops_early)
@@ -165,7 +161,7 @@ class ResultScan(TableScan):
             if self._filters_alerts:
                 alerts = zip(batch["pipeline"].to_pylist(), batch["key"].to_pylist(), strict=True)
                 batch = batch.filter(pa.array([self._permissions.may_read_alert(*a) for a in alerts], pa.bool_()))
-            yield pa.record_batch(limited(dict(zip(batch.schema.names, batch.columns, strict=True)), table.aggregates))
+            yield batch
 
     def _first_reads(self) -> tuple[_Reads, int]:
         table, condition = self._table, self._demand.condition
@@ -192,10 +188,3 @@ class ResultScan(TableScan):
             self._entries.append(shard)
         entries = pa.concat_tables(self._entries)
         return _Reads(self._source, catalogued_series(self._table, entries, self._demand.condition, self._prefix))
-
-    def _most_rows(self, reads: _Reads) -> float:
-        table, window = self._table, self._source.window
-        if table.then or (table.bucket is not None and window is None):
-            return reads.total * MAX_PARTITION_ROWS
-        windows = 0 if window is None or table.bucket is None else -((reads.begin - reads.end) // window.step_ms)
-        return float(np.maximum(windows, reads.counts * ROWS_PER_EMPTY_PARTITION).sum())

@@ -83,7 +83,7 @@ def catalogued_series(table: QueryTable, entries: pa.Table, condition: Condition
     Raises:
         QueryError: the table's key is binary.
     """
-    # Other entries are of a key that the table had before its pipeline was changed.
+    # Other entries are of a key that the table had before its view was edited.
     entries = entries.filter(pc.equal(pc.count_substring(entries["key"], ","), max(len(table.key) - 1, 0)))
     parts = pc.split_pattern(entries["key"].combine_chunks(), ",")
     columns = {name: _parse(pc.list_element(parts, i), kind, table.name) for i, (name, kind) in enumerate(table.key)}

@@ -24,12 +24,12 @@ class Permissions:
         may_read: whether the caller may read a table. With a prefix, only those whose key begins with an id, and alerts.
             For a stored table, it gets ``raw:`` and the name.
         prefix: the beginning of the ids of all readable rows.
-        may_read_alert: whether the caller may read the alerts of a pipeline on a key, which is in its text form.
+        may_read_alert: whether the caller may read the alerts of a view on a key, which is in its text form.
     """
 
     may_read: Callable[[str], bool] = lambda _: True
     prefix: str = ""
-    may_read_alert: Callable[[str, str], bool] = lambda _pipeline, _key: True
+    may_read_alert: Callable[[str, str], bool] = lambda _view, _key: True
 
 
 class TableScan(ABC):
@@ -62,7 +62,6 @@ class Source(ABC):
     Attributes:
         schema: its columns.
         key, time: the columns on which conditions reduce what is read.
-        zone: the time zone of its windows, if they are those of a calendar.
         view: if the rows that are read are not yet those of the table, a SELECT of these, from ``{rows}``.
         sql_types: the types of columns that are declared in SQL. Arrow does not have all of them.
         internal: further columns of the rows that are read, which only ``view`` sees.
@@ -71,7 +70,6 @@ class Source(ABC):
     schema: pa.Schema
     key: tuple[str, ...] = ()
     time: str | None = None
-    zone: str | None = None
     view: str | None = None
     sql_types: Mapping[str, str] = MappingProxyType({})
     internal: tuple[pa.Field, ...] = ()

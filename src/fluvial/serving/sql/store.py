@@ -267,7 +267,7 @@ class CassandraStore:
             yield pa.Table.from_arrays(decoded(pages, _CATALOGUE_COLUMNS), schema=SERIES_SCHEMA)
 
     def _unlisted_series(self, table: QueryTable) -> pa.Table:
-        """Return the series of a table that no sink writes, such as the side table of a replay."""
+        """Return the series of a table that the catalogue lacks, because its rows are older than the catalogue."""
         partitions = list_partitions(self._session, table, MAX_UNLISTED_PARTITIONS + 1)
         if len(partitions) > MAX_UNLISTED_PARTITIONS:
             raise QueryError(

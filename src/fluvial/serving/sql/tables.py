@@ -1,4 +1,4 @@
-"""The tables of SQL: those in Cassandra, ``series``, the lookups, the archives that the settings name, and stored tables."""
+"""The tables of SQL: those in Cassandra, ``series``, the archives that the settings name, and stored tables."""
 
 import re
 import threading
@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING
 from fluvial.base.query import QueryTable
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.web.keys import raw_name
-from fluvial.serving.sql.archives import ArchivedEvents, ArchivedResults, may_be_archived
-from fluvial.serving.sql.engine import SqlFacet
+from fluvial.serving.sql.archives import ArchivedEvents, may_be_archived
 from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import SeriesList
 from fluvial.serving.sql.sources import Source
@@ -85,23 +84,14 @@ def find_tables(
         QueryError: the keyspace does not exist.
     """
     stored = store.tables()
-    pipelines = {pipeline.table.name: pipeline for pipeline in catalog.engine.pipelines}
     tables = {SERIES: QueryableTable(partial(SeriesList, store, stored), None)}
     for table in stored:
         if isinstance(table, ViewQueryTable):
             of_view = _view_tables(store, table, settings, catalog, readers.get(table.name))
-            # As with pipelines, a table hides the archive of another that has its name.
+            # A view hides the archive of another that has its name.
             tables = of_view | tables | {table.name.lower(): of_view[table.name.lower()]}
-            continue
-        pipeline = pipelines.get(table.name)
-        result = cache(partial(ResultSource, store, table, pipeline.window if pipeline else None))
-        tables[table.name.lower()] = QueryableTable(result, table.name)
-        if (location := settings.cassandra.results_archive) and pipeline and table.bucket is not None:
-            archived = partial(ArchivedResults, location, pipeline.result_topic, result())
-            is_listed = cache(partial(may_be_archived, location, pipeline.result_topic))
-            tables.setdefault(f"archived_{table.name.lower()}", QueryableTable(archived, table.name, is_listed))
-    for name, source in catalog.load_facet(SqlFacet).list_lookups(settings, catalog).items():
-        tables.setdefault(name.lower(), QueryableTable(source, raw_name(name)))
+        else:
+            tables[table.name.lower()] = QueryableTable(partial(ResultSource, store, table), table.name)
     if location := settings.sql.events_archive:
         table_names = {table.topic: name for name, table in catalog.tables.items()}
         for full_name, topic in catalog.event_topics.items():

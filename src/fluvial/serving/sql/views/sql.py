@@ -65,7 +65,7 @@ class ViewTable(ResultSource):
 
     def __init__(self, store: Store, table: QueryTable, reader: LazyViewReader | None = None) -> None:
         assert isinstance(table, ViewQueryTable)
-        super().__init__(store, table, None)
+        super().__init__(store, table)
         self.layout = table.layout
         self.hints = table.hints
         self._reader = reader

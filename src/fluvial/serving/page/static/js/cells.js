@@ -42,8 +42,6 @@ export function sortingHead({ name, type, text = name }, { column, isDescending 
   return h("th", { scope: "col", class: isNumeric(type) ? "n" : null, "aria-sort": direction }, h("a", { href: addressOf(descends ? `-${name}` : name) }, text));
 }
 
-export const stateTag = (isFinal) => h("span", { class: `tag ${isFinal ? "final" : "early"}` }, isFinal ? "final" : "early");
-
 /** A table that scrolls sideways, also by keyboard. */
 export const dataTable = (name, label, heads, rows) =>
   h("div", { class: "scroll", tabindex: "0", role: "group", "aria-label": label }, h("table", { class: `data ${name}` }, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)));

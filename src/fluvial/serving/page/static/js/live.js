@@ -29,11 +29,11 @@ export function parseEvents(text) {
 }
 
 /**
- * Subscribe to some keys of a table; returns a function that unsubscribes. Calls `onRow(row)`, `onDelete(row)`, `onPing(data)`,
+ * Subscribe to some keys of a table; returns a function that unsubscribes. Calls `onRow(row)`, `onDelete(row)`,
  * `onGap()` when rows were missed, and `onState("live" | "waiting" | "off", problem?)`. A lost connection resumes at the
  * last event.
  */
-export function follow({ table, keys }, { onRow, onDelete, onPing, onGap, onState }) {
+export function follow({ table, keys }, { onRow, onDelete, onGap, onState }) {
   const stopping = new AbortController();
   let lastId = null;
   let wait = FIRST_WAIT_MS;
@@ -54,7 +54,6 @@ export function follow({ table, keys }, { onRow, onDelete, onPing, onGap, onStat
         if (id) lastId = id;
         if (event === "row") onRow(JSON.parse(data));
         else if (event === "delete") onDelete(JSON.parse(data));
-        else if (event === "ping") onPing(JSON.parse(data));
         else if (event === "gap") onGap();
         else if (event === "revoked") throw new Problem(401, "The API key is no longer valid", JSON.parse(data).reason);
       }

@@ -11,13 +11,12 @@ import { clockTime } from "./time.js";
 import * as alerts from "./views/alerts.js";
 import * as fleet from "./views/fleet.js";
 import * as views from "./views/materialized.js";
-import * as pipeline from "./views/pipeline.js";
 import * as sql from "./views/sql.js";
-import * as tables from "./views/tables.js";
+import * as status from "./views/status.js";
 import { followZone, startZoneChoice } from "./zone-choice.js";
 
 /** A view has `title`, `isOffered(declaration)`, and `mount(root)`, which returns `{update(params), unmount()}`. */
-const VIEWS = { tables, views, fleet, sql, pipeline, alerts };
+const VIEWS = { views, fleet, sql, status, alerts };
 const root = document.getElementById("view");
 let current = null;
 
@@ -48,7 +47,7 @@ async function showTabs() {
   const declared = await declaration().catch(() => null);
   const offered = Object.entries(VIEWS).filter(([name, module]) => !declared || name === current.name || module.isOffered(declared));
   refresh(document.getElementById("nav"), offered.map(([name, module]) => h("a", { href: link(name), "aria-current": name === current.name ? "page" : null }, module.title)));
-  offerZones(declared?.tables.map((table) => table.zone).filter(Boolean) ?? []);
+  offerZones(declared?.views.map(({ series }) => series?.zone).filter(Boolean) ?? []);
 }
 
 function again() {

@@ -54,6 +54,7 @@ export function rangeBar({ range, shown, presets }) {
 
 /** Update the bounds of a moving range, unless the user has begun to enter an exact one. */
 export function renewBounds(element, shown) {
+  if (!shown) return;
   for (const field of element.querySelectorAll("form:not([data-edited]) input.instant")) {
     if (field !== document.activeElement) field.value = instant(shown[field.name]);
   }

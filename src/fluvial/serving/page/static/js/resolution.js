@@ -1,33 +1,29 @@
-// Which of a table's rollups shows a time range, and which ranges suit a table. Pure functions.
+// Which of the views of a measure shows a time range, and which ranges suit them. Pure functions.
 
-import { DAY, HOUR, parseSpan } from "./time.js";
+import { DAY, parseSpan } from "./time.js";
 
-// Windows per series in a chart. With fewer or more, another rollup is used if there is one.
-const [FEWEST, MOST] = [6, 3000];
+// Rows per key in a chart. With fewer or more, a view with another step is used if there is one.
+export const [FEWEST_ROWS, MOST_ROWS] = [6, 2000];
 const SPANS = ["15m", "1h", "6h", "24h", "7d", "30d", "1y", "5y"];
 
-/** The rollups that have all of these columns, finest first. */
-export const rollupsWith = (table, known, columns) =>
-  table.rollups.map((name) => known.get(name)).filter((rollup) => rollup && columns.every((name) => rollup.types.has(name)));
-
-/** The table itself if the range has a useful number of its windows; otherwise the finest rollup with not too many. */
-export function chooseRollup(table, rollups, { from, to, isWhole }, now = Date.now()) {
-  const windows = (rollup) => (to - from) / rollup.step_ms;
-  const unexpired = rollups.filter((rollup) => !rollup.retention_ms || from >= now - rollup.retention_ms);
-  const candidates = unexpired.length ? unexpired : rollups;
-  if (candidates.includes(table) && windows(table) <= MOST && (isWhole || windows(table) >= FEWEST)) return table;
-  return candidates.find((rollup) => windows(rollup) <= MOST) ?? candidates.at(-1) ?? table;
+/** The column of a view that has the same aggregate as a measure of another view; undefined if it has none. */
+export function sameMeasure(view, { id, name }) {
+  const equal = view.measures.filter((measure) => measure.id === id && view.types.has(measure.name));
+  return equal.find((measure) => measure.name === name) ?? equal[0];
 }
 
-/** The spans to offer for a table and its rollups. */
-export function spansOf(table, known) {
-  if (table.window === "event") return SPANS.slice(0, 4);
-  const finest = known.get(table.rollups[0])?.step_ms ?? table.step_ms ?? HOUR;
-  return [...SPANS.filter((text) => parseSpan(text) >= Math.min(FEWEST * finest, 365 * DAY)), "all"];
+/** The resolutions of a view that have all of these measures, finest first. */
+export const resolutionsWith = (table, known, measures) =>
+  table.resolutions.map((name) => known.get(name)).filter((view) => view === table || (view && measures.every((measure) => sameMeasure(view, measure))));
+
+/** The view itself if the range has a useful number of its rows; otherwise the finest resolution with not too many. */
+export function chooseResolution(table, resolutions, { from, to }, now = Date.now()) {
+  const rows = (view) => (to - from) / view.step_ms;
+  const unexpired = resolutions.filter((view) => !view.retention_ms || from >= now - view.retention_ms);
+  const candidates = unexpired.length ? unexpired : resolutions;
+  if (candidates.includes(table) && rows(table) <= MOST_ROWS && rows(table) >= FEWEST_ROWS) return table;
+  return candidates.find((view) => rows(view) <= MOST_ROWS) ?? candidates.at(-1) ?? table;
 }
 
-/** Some hundred windows; but few if each has many series. */
-export function defaultSpan(table) {
-  if (!table.step_ms) return table.window === "event" ? "1h" : "7d";
-  return SPANS.find((text) => parseSpan(text) >= (table.parts.length ? Math.max(HOUR, FEWEST * table.step_ms) : 120 * table.step_ms)) ?? SPANS.at(-1);
-}
+/** The spans to offer for resolutions, finest first. */
+export const spansOf = ([finest]) => [...SPANS.filter((text) => finest && parseSpan(text) >= Math.min(FEWEST_ROWS * finest.step_ms, 365 * DAY)), "all"];

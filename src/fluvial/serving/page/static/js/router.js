@@ -1,7 +1,7 @@
-// The URL contains the state of the view: /?view=tables&table=t&key=a,b&span=6h. Handles back, forward, links and reloads.
+// The URL contains the state of the view: /?view=views&table=t&key=a,b&span=6h. Handles back, forward, links and reloads.
 
 const listeners = new Set();
-export const FIRST_VIEW = "tables";
+export const FIRST_VIEW = "views";
 // The empty text is a key too, such as the site of readings that have none.
 const MAY_BE_EMPTY = "key";
 

@@ -65,9 +65,6 @@ export function instant(ms) {
   return `${date} ${clock.slice(0, wall % MINUTE === 0 ? 5 : wall % SECOND === 0 ? 8 : 12)}`;
 }
 
-/** "2026-03-01 12:00 – 13:00 UTC"; the end has its date if the period is a day or longer. */
-export const period = (from, to) => `${instant(from)} – ${to - from < 23 * HOUR ? instant(to).slice(11) : instant(to)} ${zoneName}`;
-
 export const clockTime = (ms) => new Date(toWall(ms)).toISOString().slice(11, 19);
 
 /** A duration in its two largest units: "3 d 4 h", "1 h 5 min", "12 s". */

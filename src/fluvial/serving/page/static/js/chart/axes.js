@@ -1,6 +1,6 @@
 // Axes: times with the date only where it changes, values with real minus signs, widths that fit the labels.
 
-import { number } from "../format.js";
+import { number, short } from "../format.js";
 import { token } from "../theme.js";
 import { DAY, MINUTE, SECOND, toWall, zone } from "../time.js";
 
@@ -62,3 +62,8 @@ export const valueAxis = (format = number, fit = (width) => width, options = {})
   values: (u, splits) => splits.map((value) => format(value)),
   ...options,
 });
+
+// Integers only: 1, 2, 5, 10, 20, 25, 50 …
+const COUNT_INCREMENTS = Array.from({ length: 12 }, (_, power) => [1, 2, 2.5, 5].map((n) => n * 10 ** power)).flat().filter(Number.isInteger);
+
+export const countAxis = (fit) => valueAxis(short, fit, { space: 24, incrs: COUNT_INCREMENTS });

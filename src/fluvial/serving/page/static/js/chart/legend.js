@@ -1,7 +1,6 @@
 // The caption of a panel, with entries for its lines and fills.
 
 import { h, svg } from "../dom.js";
-import { hasDuplicates } from "./lines.js";
 import { stylesOf } from "./panels.js";
 
 const swatch = (...drawing) => svg("svg", { viewBox: "0 0 28 12", width: 28, height: 12, "aria-hidden": "true" }, drawing);
@@ -14,8 +13,7 @@ export function caption(frame, panel, unit) {
     panel.columns.length > 1 || panel.subject !== null ? entry(swatch(line(null)), main.name) : null,
     band ? entry(swatch(svg("rect", { x: 1, y: 1, width: 26, height: 10, class: "key-band" })), band.map(({ name }) => name).join("–")) : null,
     others.map(([column, dash]) => entry(swatch(line(dash.join(" "), 1.25)), column.name)),
-    hasDuplicates(frame, panel) ? entry(swatch(svg("rect", { x: 11, y: 1, width: 6, height: 10, class: "key-repeats" })), "duplicates, not counted") : null,
-    frame.early && panel.isFirst ? entry(swatch(band || panel.isSteps ? hatched() : null, line("4 4")), "early: may still change") : null,
+    frame.early && panel.isFirst ? entry(swatch(band ? hatched() : null, line("4 4")), "early: may still change") : null,
   ];
   const title = panel.subject ?? (panel.columns.length > 1 ? main.field : main.name);
   return [h("span", { class: "title" }, title || "(empty)", unit ? h("span", { class: "unit" }, unit) : null), h("span", { class: "legend" }, entries)];

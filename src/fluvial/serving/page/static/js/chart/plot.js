@@ -27,7 +27,6 @@ export class Plot {
       // These functions refer to the data.
       this.u.series.forEach((series, i) => {
         if (drawn.series[i].points?.filter) series.points.filter = drawn.series[i].points.filter;
-        if (drawn.series[i].paths) series.paths = drawn.series[i].paths;
       });
       this.u.setData(drawn.data, false);
       this.u.setScale("x", { min: range.from, max: range.to });
@@ -124,5 +123,5 @@ function padded(low, high) {
   return [low - air, high + air];
 }
 
-/** A scale that includes zero, for counts and sums. */
+/** A scale that includes zero, for counts. */
 export const withZero = (u, low, high) => (low || high ? [Math.min(0, low * 1.12), Math.max(0, high * 1.12)] : [0, 1]);

@@ -2,14 +2,13 @@
 
 import { h, refresh, replace, say } from "../dom.js";
 import { onTheme } from "../theme.js";
-import { NARROWEST, valueAxis } from "./axes.js";
+import { NARROWEST, countAxis, valueAxis } from "./axes.js";
 import { frameOf } from "./frame.js";
 import { caption } from "./legend.js";
 import { linesOf } from "./lines.js";
 import { panelsOf } from "./panels.js";
 import { Plot, withZero } from "./plot.js";
 import { Readout } from "./readout.js";
-import { countAxis } from "./steps.js";
 
 // By the number of panels. Counts below other panels are lower.
 const HEIGHTS = [330, 220, 160];
@@ -26,13 +25,13 @@ export class ChartStack {
     this.offTheme = onTheme(() => this.content && this.point(this.pointed));
   }
 
-  /** Draw {table, series, columns, from, to, colours, splitBy, units, withoutSeries}. The element must be in the document. */
+  /** Draw {step, series, columns, from, to, colours, splitBy, units}. The element must be in the document. */
   show(content) {
     this.content = content;
-    const { table, series, columns, colours, from, to } = content;
-    this.frame = frameOf(series, table, columns.filter(({ isNumber }) => isNumber).map(({ name }) => name));
-    const panels = panelsOf(table, columns, series, content.splitBy ?? -1).map((panel, i) => ({ ...panel, isFirst: i === 0 }));
-    const layout = JSON.stringify(panels.map(({ id, isSteps }) => [id, isSteps]));
+    const { step, series, columns, colours, from, to } = content;
+    this.frame = frameOf(series, columns.map(({ name }) => name), step);
+    const panels = panelsOf(columns, series, content.splitBy ?? -1).map((panel, i) => ({ ...panel, isFirst: i === 0 }));
+    const layout = JSON.stringify(panels.map(({ id, isCount }) => [id, isCount]));
     if (layout !== this.layout) this.createCharts(panels);
     this.layout = layout;
     panels.forEach((panel, i) => {
@@ -58,7 +57,7 @@ export class ChartStack {
         height: Math.min(height, this.maxHeight) + (timeLabels ? TIME_LABELS : 0),
         timeLabels,
         yAxis: () => (panel.isCount ? countAxis(fit) : valueAxis(undefined, fit)),
-        yRange: panel.isSteps ? withZero : undefined,
+        yRange: panel.isCount ? withZero : undefined,
         sync: this.sync,
         onZoom: this.onZoom,
         onShift: (change) => this.onShift(this.content, change),

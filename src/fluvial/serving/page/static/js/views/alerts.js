@@ -1,15 +1,15 @@
-// Alerts of rules on aggregates, each with a link to the chart of that time.
+// The alerts of all rules, each with a link to the rows of its view.
 
 import { getJson } from "../api.js";
 import { h, renew, replace } from "../dom.js";
 import { number, plural } from "../format.js";
-import { compareKeys, joinKey, keyLabel, splitKey } from "../keys.js";
+import { compareKeys, keyLabel, splitKey } from "../keys.js";
 import { changed } from "../router.js";
 import { rangeBar, rangeOf } from "../range.js";
 import { empty, failed, waiting } from "../states.js";
-import { hasHistory, tables } from "../tables.js";
+import { tables } from "../tables.js";
 import { HOUR, MINUTE, SECOND, YEAR, duration, instant, rfc3339, zone } from "../time.js";
-import { select, tableLink } from "./table-choices.js";
+import { select, tableLink } from "./choices.js";
 
 export const title = "Alerts";
 export const isOffered = ({ rules }) => rules.length > 0;
@@ -55,11 +55,9 @@ export function mount(root) {
     const rows = all.filter((row) => !state || row.state === state).sort((a, b) => b.at - a.at || compareKeys([a.rule, a.key], [b.rule, b.key]));
     const rules = [...new Set([...all.map((row) => row.rule), ...(rule ? [rule] : [])])].sort();
     drawHead({ range, from, to, rule, state, rules });
-    // The alert of a view without a time column has the time at which its row appeared.
-    const times = rows.some((row) => known.get(row.pipeline)?.isView) ? "" : "; times are those of the events";
     const most = answers.slice(state ? 1 : 0).every((alerts) => alerts.length < MOST) ? "" : `; only the newest ${MOST} of this range are included`;
     const beyond = rows.some((row) => row.at < from || row.at >= to) ? ", and firing alerts of any time" : "";
-    if (rows.length) replace(body, h("div", { class: "scroll" }, table(rows, known)), h("p", { class: "facts" }, `${plural(rows.length, "alert")}, ${rows.filter((r) => r.state === "firing").length} firing, ${instant(from)} – ${instant(to)} ${zone()}${beyond}${times}${most}`));
+    if (rows.length) replace(body, h("div", { class: "scroll" }, table(rows, known)), h("p", { class: "facts" }, `${plural(rows.length, "alert")}, ${rows.filter((r) => r.state === "firing").length} firing, ${instant(from)} – ${instant(to)} ${zone()}${beyond}${most}`));
     else replace(body, empty("No alerts in this range", all.length ? `Of ${plural(all.length, "alert")} from ${instant(from)} to ${instant(to)} ${zone()} none is ${state}${most}.` : `There are no alerts from ${instant(from)} to ${instant(to)} ${zone()}.`, h("a", { class: "button", href: changed({ span: "1y", from: null, to: null, rule: null, state: null }) }, "Show a whole year")));
   }
 
@@ -118,22 +116,17 @@ function row(alert, known) {
 
 /** Whether the key of an alert selects its rows in a view. */
 function hasViewKey(table, key) {
-  if (!table?.isView || !key || key.includes(NULL_PART)) return false;
+  if (!table || !key || key.includes(NULL_PART)) return false;
   return splitKey(key).length === table.key.length && !table.key.includes(table.time);
 }
 
-/** The chart of the alert's series around its window. */
-function chartOf({ key, pipeline, at, end, resolved_at: resolved }, known) {
-  const around = Math.max(HOUR, (end - at) * 30);
-  // Rounded to minutes for readable URLs; a silence can start at any millisecond.
-  const even = (ms) => rfc3339(Math.round(ms / MINUTE) * MINUTE);
-  const from = even(at - around);
-  const to = even(Math.max(end, Date.parse(resolved) || 0) + around / 2);
-  const table = known.get(pipeline);
+/** The rows of an alert's key; in a time series, those around its time. */
+function chartOf({ key, pipeline: view, at, resolved_at: resolved }, known) {
+  const table = known.get(view);
   if (!table) return null;
-  if (table.isView) return tableLink(table, { key: hasViewKey(table, key) ? key : null });
-  if (!hasHistory(table)) return tableLink(table, { find: splitKey(key)[0] });
-  // An alert has the key fields in the order of the pipeline.
-  const valuesOf = (names) => joinKey(names.map((name) => splitKey(key)[(table.fields ?? table.key).indexOf(name)]));
-  return tableLink(table, { key: table.key.length ? valuesOf(table.key) : null, part: table.parts.length ? valuesOf([...table.key, ...table.parts]) : null, from, to });
+  const around = Math.max(HOUR, 30 * table.step_ms);
+  // Rounded to minutes for readable URLs.
+  const even = (ms) => rfc3339(Math.round(ms / MINUTE) * MINUTE);
+  const range = table.step_ms ? { from: even(at - around), to: even(Math.max(at, Date.parse(resolved) || 0) + around / 2) } : {};
+  return tableLink(table, { key: hasViewKey(table, key) ? key : null, ...range });
 }

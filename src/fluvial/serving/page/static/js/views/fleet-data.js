@@ -1,8 +1,8 @@
-// The newest row of every series of a table.
+// The newest row of every series of a view.
 
 import { getJson, queryRows } from "../api.js";
 import { joinKey } from "../keys.js";
-import { hasHistory } from "../tables.js";
+import { timeOf } from "../tables.js";
 import { HOUR, millis, rfc3339 } from "../time.js";
 
 const MOST_SERIES = 20_000;
@@ -16,9 +16,9 @@ const [KEYS_PER_REQUEST, CHARACTERS_PER_REQUEST, CONCURRENT_REQUESTS] = [200, 60
  *   the end of its newest window. Only keys that begin with `prefix` are read.
  */
 export async function loadFleet(table, prefix, onProgress, signal) {
-  const most = hasHistory(table) ? Math.min(MOST_SERIES, Math.floor(MOST_ROWS / Math.ceil(HOUR / (table.step_ms ?? HOUR)))) : MOST_SERIES;
+  const most = table.step_ms ? Math.min(MOST_SERIES, Math.floor(MOST_ROWS / Math.ceil(HOUR / table.step_ms))) : MOST_SERIES;
   const { entries, isComplete } = await listSeries(table, prefix, most, signal);
-  const requests = [...Map.groupBy(entries, (entry) => (hasHistory(table) ? entry.last_seen : null))].flatMap(([hour, group]) => {
+  const requests = [...Map.groupBy(entries, (entry) => (table.step_ms ? entry.last_seen : null))].flatMap(([hour, group]) => {
     const range = hour ? { from: hour, to: rfc3339(millis(hour) + HOUR), order: "oldest" } : {};
     return batchesOf(group.map(({ key }) => joinKey(key))).map((keys) => ({ table: table.name, key: keys, ...range }));
   });
@@ -26,8 +26,10 @@ export async function loadFleet(table, prefix, onProgress, signal) {
   const work = async () => {
     for (let request = requests.pop(); request; request = requests.pop()) {
       for (const row of (await queryRows(request, signal, Infinity)).rows) {
-        const key = [...table.key, ...table.parts].map((name) => String(row[name]));
-        const seen = hasHistory(table) ? Math.min(millis(row.window_end), Date.now()) : millis(row[table.time]);
+        const key = table.key.map((name) => String(row[name] ?? "(null)"));
+        const time = timeOf(row[table.time]);
+        if (time === null) continue;
+        const seen = table.step_ms ? Math.min(time + table.step_ms, Date.now()) : time;
         devices.set(joinKey(key), { key, joined: joinKey(key), row, seen });
       }
       onProgress(devices.size, entries.length);
@@ -43,7 +45,7 @@ async function listSeries(table, prefix, most, signal) {
     const page = await getJson("/v1/series", { table: table.name, prefix, limit: Math.min(CATALOGUE_PAGE, most - entries.length), cursor }, signal);
     [entries, cursor] = [entries.concat(page.series), page.next];
   } while (cursor && entries.length < most);
-  return { entries: entries.filter((entry) => entry.last_seen || !hasHistory(table)), isComplete: !cursor };
+  return { entries: entries.filter((entry) => entry.last_seen || !table.step_ms), isComplete: !cursor };
 }
 
 /** Divide keys so that each request stays within the API's limits. */

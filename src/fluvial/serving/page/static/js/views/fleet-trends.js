@@ -1,27 +1,28 @@
 // Sparklines of the devices on screen.
 
 import { queryColumns } from "../api.js";
-import { defaultColumns, panelsOf, stylesOf } from "../chart/panels.js";
+import { defaultColumns, mainColumn } from "../chart/panels.js";
 import { joinKey } from "../keys.js";
 import { sparkline } from "../spark.js";
-import { hasHistory } from "../tables.js";
+import { timeOf } from "../tables.js";
 import { duration, rfc3339 } from "../time.js";
 import { batchesOf } from "./fleet-data.js";
+import { numbersOf } from "./view-rows.js";
 
 const WINDOWS = 48;
 
-/** The table with the finest windows of a fleet's series; undefined if there is none. */
+/** The view with the finest windows of a fleet's series; undefined if there is none. */
 export function historyOf(table, known) {
-  if (hasHistory(table)) return table;
-  const twins = [...known.values()].filter((other) => other.latest === table.name && !other.parts.length);
-  return twins.sort((a, b) => (a.step_ms ?? Infinity) - (b.step_ms ?? Infinity))[0];
+  if (table.step_ms) return table;
+  const twins = [...known.values()].filter((other) => other.latest === table.name);
+  return twins.sort((a, b) => a.step_ms - b.step_ms)[0];
 }
 
 /** The trends of the first chart of `history` up to `to`: {title(), read(keys, signal), draw(joined)}; null without a chart. */
 export function trendsOf(history, to) {
-  const [panel] = history?.step_ms && !history.parts.length ? panelsOf(history, defaultColumns(history), [], -1) : [];
-  if (!panel) return null;
-  const { name } = stylesOf(panel).main;
+  const columns = history ? defaultColumns(numbersOf(history)) : [];
+  if (!columns.length) return null;
+  const { name, role } = mainColumn(columns);
   const from = to - WINDOWS * history.step_ms;
   const points = new Map();
   // The charts begin with the first row, if all are newer than the range.
@@ -30,11 +31,11 @@ export function trendsOf(history, to) {
     title: () => `${name}, ${duration(Math.ceil((to - first) / history.step_ms) * history.step_ms)}`,
     async read(keys, signal) {
       for (const key of batchesOf(keys.filter((joined) => !points.has(joined)))) {
-        const { series } = await queryColumns({ table: history.name, key, from: rfc3339(from), to: rfc3339(to + 1), order: "oldest", columns: name }, signal);
-        for (const one of series) points.set(joinKey(one.key), one.columns[history.time].map((time, row) => [time, one.columns[name][row]]));
-        first = Math.min(first, ...series.map(({ columns }) => columns[history.time][0] ?? to));
+        const { series } = await queryColumns({ table: history.name, key, from: rfc3339(from), to: rfc3339(to + 1), order: "oldest", columns: `${history.time},${name}` }, signal);
+        for (const one of series) points.set(joinKey(one.key), one.columns[history.time].map((time, row) => [timeOf(time), one.columns[name][row]]));
+        first = Math.min(first, ...series.map((one) => timeOf(one.columns[history.time][0]) ?? to));
       }
     },
-    draw: (joined) => sparkline(points.get(joined) ?? [], { from: first, to, step: history.step_ms, base: panel.isSteps ? 0 : undefined, width: 120, height: 22 }),
+    draw: (joined) => sparkline(points.get(joined) ?? [], { from: first, to, step: history.step_ms, base: role === "count" ? 0 : undefined, width: 120, height: 22 }),
   };
 }

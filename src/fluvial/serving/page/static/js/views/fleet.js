@@ -1,20 +1,23 @@
 // Fleet: the latest values of all devices, to sort and search, and which devices are silent.
 
+import { Problem } from "../api.js";
 import { cell, columnHead, dataTable, sortingHead } from "../cells.js";
 import { entitle, h, refresh, renew, replace } from "../dom.js";
 import { save, spreadsheetCsv } from "../export.js";
 import { integer, plural } from "../format.js";
-import { joinKey, keyLabel } from "../keys.js";
+import { keyLabel } from "../keys.js";
 import { changed, go, link, settle } from "../router.js";
+import { quoteName } from "../sql/words.js";
 import { empty, failed, loading } from "../states.js";
-import { fleetTables, hasHistory, tableNamed, tables } from "../tables.js";
+import { declaration, fleetViews, tableNamed, tables } from "../tables.js";
 import { MINUTE, duration, instant, parseSpan, rfc3339, spanLabel, zone } from "../time.js";
 import { loadFleet, sortDevices } from "./fleet-data.js";
 import { historyOf, trendsOf } from "./fleet-trends.js";
-import { select } from "./table-choices.js";
+import { select } from "./choices.js";
+import { columnsOf, rowCell } from "./view-rows.js";
 
 export const title = "Fleet";
-export const isOffered = (declared) => fleetTables(declared.tables).length > 0;
+export const isOffered = (declared) => fleetViews(declared.views).length > 0;
 export const mount = (root) => new FleetView(root);
 
 const PAGE = 50;
@@ -60,10 +63,10 @@ class FleetView {
     if (this.fleet?.name !== name) this.showState(loading("Loading devices"));
     try {
       this.known = await tables();
+      this.choices = fleetViews((await declaration()).views).filter((view) => this.known.has(view.name));
       if (signal.aborted) return;
-      this.choices = fleetTables([...this.known.values()].filter(({ isDeclared }) => isDeclared));
       if (name === null && this.choices.length) settle(changed({ table: this.choices[0].name }));
-      else if (name === null) this.showState(empty("No fleet", "No pipeline has a series for each device. Declare one with window=Latest()."));
+      else if (name === null) this.showState(empty("No fleet", "No view has one row for each key, and a time. Declare one, such as SELECT device, max(event_time) AS seen FROM readings GROUP BY device."));
       else await this.readTable(await tableNamed(name), prefix, signal);
     } catch (problem) {
       if (!signal.aborted) this.showState(failed(problem, () => this.read()));
@@ -71,6 +74,7 @@ class FleetView {
   }
 
   async readTable(table, prefix, signal) {
+    if (!table.series) throw new Problem(0, "No fleet", `${table.name} has neither one row for each key nor a regular time.`, "Choose another view.");
     const onProgress = (done, all) => this.fleet || replace(this.body, h("div", { class: "state" }, `Loading devices: ${integer(done)} of ${integer(all)}`));
     const { devices, isComplete } = await loadFleet(table, prefix, onProgress, signal);
     if (signal.aborted) return;
@@ -93,7 +97,7 @@ class FleetView {
 
   /** Times of silence to choose from. A window only shows that a device was active at some time within it. */
   silenceChoice() {
-    const least = hasHistory(this.fleet.table) ? 2 * (this.fleet.table.step_ms ?? 0) : 0;
+    const least = 2 * (this.fleet.table.step_ms ?? 0);
     const options = SILENCES.filter((text, i) => parseSpan(text) >= least || i === SILENCES.length - 1);
     const asked = this.params.get("silent");
     return { options, text: options.includes(asked) ? asked : options.find((text) => parseSpan(text) >= 15 * MINUTE) };
@@ -106,10 +110,10 @@ class FleetView {
     this.isSilent = ({ seen }) => newest - seen > parseSpan(silence.text);
     // Then every series is silent, and those for which `isSilent` holds have stopped earlier than the others.
     this.isStale = devices.length > 0 && Date.now() - newest > parseSpan(silence.text);
-    this.fields = [...table.key, ...table.parts];
-    this.columns = table.columns.filter(({ role }) => role !== "ranking");
+    this.fields = table.key;
+    this.columns = columnsOf(table).filter(({ name }) => ![...table.key, table.time, "window_end", "final"].includes(name));
     const find = (params.get("find") ?? "").toLowerCase();
-    const textsOf = ({ joined, key, row }) => [joined, ...key, ...this.columns.filter(({ type }) => type === "text").map(({ name }) => row[name] ?? "")];
+    const textsOf = ({ joined, key, row }) => [joined, ...key, ...this.columns.filter(({ type }) => type === "text").map(({ name }) => String(row[name] ?? ""))];
     const matches = find ? devices.filter((device) => textsOf(device).some((text) => text.toLowerCase().includes(find))) : devices;
     this.sort = (params.get("sort") ?? this.fields[0] ?? SEEN).replace(/^-/, "");
     this.isDescending = params.get("sort")?.startsWith("-") ?? false;
@@ -138,7 +142,7 @@ class FleetView {
     this.controlState = controlState;
     renew(
       this.controls,
-      select("Pipeline", "table", table.name, names.map((name) => [name, name]), (name) => go(link("fleet", { table: name }))),
+      select("View", "table", table.name, names.map((name) => [name, name]), (name) => go(link("fleet", { table: name }))),
       select("Silent after", "silent", silence.text, silence.options.map((text) => [text, spanLabel(text)])),
       h("label", { class: "choice" }, h("input", { type: "checkbox", name: "only", checked: this.params.has("only"), onchange: (event) => go(changed({ only: event.target.checked ? "silent" : null, page: null })) }), this.isStale ? "Only stopped earlier" : "Only silent"),
     );
@@ -146,7 +150,7 @@ class FleetView {
 
   notes() {
     const { table, devices, isComplete, newest } = this.fleet;
-    const statement = `SELECT * FROM "${table.name}" ORDER BY window_start LIMIT 100`;
+    const statement = `FROM ${quoteName(table.name)} ORDER BY ${quoteName(table.time)} LIMIT 100`;
     return h(
       "div",
       {},
@@ -158,16 +162,16 @@ class FleetView {
   table(shown) {
     const { table, history, trends, newest } = this.fleet;
     const head = (name, text, type) => sortingHead({ name, text, type }, { column: this.sort, isDescending: this.isDescending }, (sort) => changed({ sort, page: null }));
-    const heads = [this.fields.map((name) => head(name, name)), this.columns.map(({ name, type }) => head(name, name, type)), head(SEEN, `${hasHistory(table) ? "Newest window until" : "Latest event"} (${zone()})`), trends ? columnHead(trends.title()) : null];
+    const heads = [this.fields.map((name) => head(name, name)), this.columns.map(({ name, type }) => head(name, name, type)), head(SEEN, `${table.step_ms ? "Newest window until" : "Latest event"} (${zone()})`), trends ? columnHead(trends.title()) : null];
     const rows = shown.map((device) => {
       const { key, joined, row, seen } = device;
       const behind = duration(newest - seen);
-      const chart = history && link("tables", { table: history.name, key: joinKey(key.slice(0, history.key.length)) });
+      const chart = link("views", { table: (history ?? table).name, key: joined });
       return h(
         "tr",
         { class: this.isSilent(device) ? "silent" : null },
         key.map((part, i) => (i ? cell(part) : h("th", { scope: "row", class: "text" }, h("a", { href: chart }, keyLabel([part]))))),
-        this.columns.map(({ name, type }) => cell(row[name], type)),
+        this.columns.map((column) => rowCell(row, column)),
         h("td", { class: "time" }, instant(seen - (seen % 1000)), this.isSilent(device) ? h("span", { class: "tag bad" }, this.isStale ? `stopped ${behind} earlier` : `silent for ${behind}`) : null),
         trends ? h("td", { class: "trend" }, trends.draw(joined)) : null,
       );

@@ -10,7 +10,6 @@ import { duration } from "../time.js";
 const KINDS = { rule: "alert rule", external: "external topic" };
 const LATE_SECONDS = 60;
 
-const hasTable = ({ kind }) => kind === "pipeline" || kind === "view";
 export const tag = (kind, text) => h("span", { class: `tag ${kind}` }, text);
 
 // A long name wraps between its words.
@@ -29,12 +28,12 @@ function countOf(node, topic, status) {
 /** The content of a node's card. `rates` are the recent ones of its topic, and `inputs` the names of what it reads. */
 export function describeNode(node, { status, rates, inputs }) {
   const topic = status.topics.find(({ name }) => name === node.topic);
-  const address = { pipeline: link("tables", { table: node.name }), view: link("views", { table: node.name }), rule: link("alerts", { rule: node.name }) }[node.kind] ?? (node.table ? rowsLink(node.table) : null);
+  const address = { view: link("views", { table: node.name }), rule: link("alerts", { rule: node.name }) }[node.kind] ?? (node.table ? rowsLink(node.table) : null);
   const trace = rates.length > 2 && rates.some(Boolean) ? sparkline([...rates.entries()], { from: 0, to: rates.length - 1, step: 1, base: 0, width: 46, height: 14 }) : null;
-  // Cassandra rounds up, so a single row has 1 MiB.
-  const size = hasTable(node) ? status.tables.find(({ name }) => name === node.name)?.mebibytes : null;
-  const figures = topic ? [countOf(node, topic, status), topic.per_second ? rate(topic.per_second) : null, size > 1 ? `${integer(size)} MiB` : null] : [];
   const isView = node.kind === "view";
+  // Cassandra rounds up, so a single row has 1 MiB.
+  const size = isView ? status.tables.find(({ name }) => name === node.name)?.mebibytes : null;
+  const figures = topic ? [countOf(node, topic, status), topic.per_second ? rate(topic.per_second) : null, size > 1 ? `${integer(size)} MiB` : null] : [];
   return [
     h("p", { class: "heading" }, h(address ? "a" : "span", { class: "name", href: address }, breakable(node.table ?? node.name)), h("small", {}, node.table ? "table" : (KINDS[node.kind] ?? node.kind))),
     h("p", { class: "details" }, node.details),
@@ -44,21 +43,13 @@ export function describeNode(node, { status, rates, inputs }) {
   ];
 }
 
-/** A resize gives views other topics while the page is open, so only the status has all of them. */
-const readsTopic = (node, status, topic) => node.reads.includes(topic) || (node.kind === "view" && status.ways?.some((way) => way.pipeline === node.name && way.source === topic));
-
 /** The problems of a node, the most important first, and its lag. */
 export function statusTags(node, status) {
-  const lines = status.ledger.filter((line) => readsTopic(node, status, line.topic) && (node.kind === "join" || (hasTable(node) && line.pipeline === node.name)));
-  const total = (name) => lines.reduce((sum, line) => sum + (line[name] ?? 0), 0);
-  const pending = total("repair_pending");
   const ownTopics = [node.topic, `${node.topic}.source`];
   const deadLetters = ownTopics.reduce((sum, topic) => sum + (status.inspection.open_dead_letters[topic] ?? 0), 0);
   const isPaused = node.kind !== "view" && status.paused_inputs.some(({ topic, readers }) => ownTopics.includes(topic) || readers.includes(node.name));
   return [
     isPaused ? tag("bad", "paused") : null,
-    total("unrepairable") ? tag("bad", `${short(total("unrepairable"))} late, not repairable`) : null,
-    pending ? tag("warning", `${short(pending)} ${pending === 1 ? "repair" : "repairs"} pending`) : null,
     status.topics.find(({ name }) => name === node.topic)?.under_replicated ? tag("warning", "under-replicated") : null,
     deadLetters ? tag("warning", plural(deadLetters, "dead letter")) : null,
     lagTags(node, status),
@@ -79,7 +70,7 @@ function lagTags(node, status) {
     const health = status.views.find(({ view }) => view === node.name);
     return health ? healthTag(health) : tag("", "waiting for Kafka");
   }
-  const groups = status.groups.filter((group) => (group.role === "sink" ? hasTable(node) && group.topic === node.topic : readsTopic(node, status, group.topic)));
+  const groups = status.groups.filter((group) => group.role !== "sink" && node.reads.includes(group.topic));
   if (!groups.length) return null;
   const tags = [...Map.groupBy(groups, ({ role }) => role)].flatMap(([role, ofRole]) => {
     const { records, seconds } = totalLag(ofRole);

@@ -37,7 +37,7 @@ export class Graph {
   show(status) {
     this.status = status;
     for (const topic of status.topics) this.rates.set(topic.name, [...(this.rates.get(topic.name) ?? []), topic.per_second].slice(-RATES_PER_TOPIC));
-    const names = new Map(this.nodes.map(({ id, kind, name, table }) => [id, kind === "join" ? `the join ${name}` : (table ?? name)]));
+    const names = new Map(this.nodes.map(({ id, name, table }) => [id, table ?? name]));
     for (const node of this.nodes) {
       const inputs = node.inputs.map((input) => names.get(input.node));
       refresh(this.cards.get(node.id), describeNode(node, { status, rates: this.rates.get(node.topic) ?? [], inputs }));

@@ -1,9 +1,9 @@
-// The ledger: what happened to the records of each pipeline's topic, and whether the numbers add up.
+// The ledger: what happened to the records that each table and view has read, and whether the numbers add up.
 
 import { h } from "../dom.js";
 import { integer } from "../format.js";
 
-const OUTCOMES = [["aggregated", "Used"], ["duplicates", "Duplicates"], ["late", "Late"], ["dead_lettered", "Dead letters"], ["ticks", "Ticks"]];
+const OUTCOMES = [["aggregated", "Used"], ["duplicates", "Duplicates"], ["dead_lettered", "Dead letters"], ["marks", "Marks"]];
 const FILTERED = ["filtered", "Filtered out"];
 
 export function ledgerTable(view) {
@@ -12,22 +12,20 @@ export function ledgerTable(view) {
     return h("p", { class: "facts" }, away ? "Unknown while Kafka is unavailable." : "Nothing is counted yet. The counts appear soon after a worker has started.");
   }
   const outcomes = view.ledger.some((line) => line.filtered) ? [...OUTCOMES, FILTERED] : OUTCOMES;
-  const head = h("tr", {}, h("th", { scope: "col" }, "Read by"), h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Records"), h("th", { scope: "col", class: "shares" }, h("span", { class: "visually-hidden" }, "Shares")), outcomes.map(([, name]) => h("th", { scope: "col", class: "n" }, name)), ["Repaired", "To repair", "Not yet read"].map((name) => h("th", { scope: "col", class: "n" }, name)), h("th", { scope: "col" }, "All accounted for"));
+  const head = h("tr", {}, h("th", { scope: "col" }, "Read by"), h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Records"), h("th", { scope: "col", class: "shares" }, h("span", { class: "visually-hidden" }, "Shares")), outcomes.map(([, name]) => h("th", { scope: "col", class: "n" }, name)), h("th", { scope: "col", class: "n" }, "Not yet read"), h("th", { scope: "col" }, "All accounted for"));
   return h("div", { class: "scroll" }, h("table", { class: "data ledger" }, h("thead", {}, head), h("tbody", {}, view.ledger.map((line) => row(line, outcomes)))));
 }
 
 function row(line, outcomes) {
-  const warn = (name) => (name === "late" || name === "dead_lettered") && line[name] > 0;
+  const warn = (name) => name === "dead_lettered" && line[name] > 0;
   return h(
     "tr",
     {},
-    h("th", { scope: "row" }, line.pipeline),
+    h("th", { scope: "row" }, line.name),
     h("td", { class: "unit" }, line.topic),
     h("td", { class: "n main" }, integer(line.records)),
     h("td", { class: "shares" }, bar(line, outcomes)),
     outcomes.map(([name]) => h("td", { class: warn(name) ? "n warned" : "n" }, integer(line[name]))),
-    h("td", { class: "n" }, integer(line.repaired)),
-    h("td", { class: line.repair_pending ? "n warned" : "n" }, integer(line.repair_pending)),
     h("td", { class: "n" }, integer(line.behind), line.skipped ? h("small", { class: "warned" }, ` ${integer(line.skipped)} deleted`) : null),
     h("td", {}, h("span", { class: `tag ${line.adds_up ? "ok" : "bad"}` }, line.adds_up ? "yes" : "no")),
   );

@@ -10,40 +10,31 @@ import { copyButton, takeAlong } from "../export.js";
 import { integer, plural } from "../format.js";
 import { joinKey, keyLabel } from "../keys.js";
 import { Picker } from "../picker.js";
-import { goTo, rangeBar, rangeOf, shifted } from "../range.js";
+import { goTo, rangeBar, rangeOf, renewBounds, shifted } from "../range.js";
+import { MOST_ROWS as ROWS_PER_KEY, spansOf } from "../resolution.js";
 import { changed, go, link, settle } from "../router.js";
 import { quoteName } from "../sql/words.js";
 import { empty, failed, waiting } from "../states.js";
 import { declaration, tableNamed, tables } from "../tables.js";
-import { statusTags } from "./graph-node.js";
+import { followZone } from "../zone-choice.js";
 import { overviewRange } from "./overview-range.js";
 import { chosenOrder, rankingStatement } from "./overview-statement.js";
 import { Overview } from "./overview.js";
-import { tableChoice, tableLink } from "./table-choices.js";
-import { followChanges } from "./view-changes.js";
-import { definitionOf, stepList } from "./view-plan.js";
-import { chartOf, columnsOf, isReadByTime, listRows, queryOf, readRows, rowCell } from "./view-rows.js";
+import { columnChoices, resolutionChoice, resolutionLabel, splitChoice, splitPosition, tableChoice, tableLink } from "./choices.js";
+import { followChanges, followLag } from "./view-changes.js";
+import { definitionOf, lineageOf, stepList } from "./view-plan.js";
+import { chartOf, columnsOf, isReadByTime, listRows, numbersOf, queryOf, readRows, rowCell } from "./view-rows.js";
+import { selectRows, unitsOf } from "./view-selection.js";
 
 export const title = "Views";
-export const isOffered = (declared) => declared.views.length > 0;
+export const isOffered = () => true;
 export const mount = (root) => new MaterializedView(root);
 
 const MOST_KEYS = 8;
-const ROWS_PER_KEY = 2000;
 const SHOWN_ROWS = 500;
 // A view with more keys, or with more rows than are read of one key, is large.
 const MOST_LISTED_KEYS = 1000;
 const CHART_HEIGHT = 220;
-const LAG_INTERVAL_MS = 5000;
-
-/** Links to the nodes of the graph that a view reads, and to the views that read it. */
-function lineageOf(node, graph) {
-  const linkTo = (other) => (other.kind === "view" ? h("a", { href: link("views", { table: other.name }) }, other.name) : (other.table ?? other.name));
-  const list = (label, nodes) => (nodes.length ? h("span", {}, label, nodes.map((other, i) => [i ? ", " : " ", linkTo(other)])) : null);
-  const inputs = node.inputs.map((input) => graph.find(({ id }) => id === input.node));
-  const readers = graph.filter(({ kind, inputs: theirs }) => kind === "view" && theirs.some((input) => input.node === node.id));
-  return h("p", { class: "facts lineage" }, list("Reads", inputs), list("Read by", readers));
-}
 
 class MaterializedView {
   constructor(root) {
@@ -75,6 +66,7 @@ class MaterializedView {
   fail(problem, signal) {
     if (signal.aborted) return;
     this.asking.abort();
+    if (this.known && !this.side.hasChildNodes()) renew(this.side, tableChoice(this.known, null));
     this.table = null;
     replace(this.liveMark);
     replace(this.lag);
@@ -84,20 +76,23 @@ class MaterializedView {
   async show(signal) {
     const { params } = this;
     const known = await tables();
+    this.known = known;
     const { graph } = await declaration();
-    const table = params.has("table") ? await tableNamed(params.get("table")) : [...known.values()].find(({ isView }) => isView);
+    const table = params.has("table") ? await tableNamed(params.get("table")) : [...known.values()].find(({ isDeclared }) => isDeclared);
     if (signal.aborted) return;
     if (!table) replace(this.body, empty("No views", "There is no view that you may read. To create the declared ones, run:", h("code", {}, "fluvial init")));
-    else if (!table.isView || !params.has("table")) settle(tableLink(table));
+    else if (!params.has("table")) settle(tableLink(table));
     else {
       if (table !== this.table) this.useTable(table, known, graph);
-      if (this.node) this.followLag(signal);
+      if (this.node) followLag(this.node, this.lag, signal);
       await this.showKeys(signal);
     }
   }
 
   useTable(table, known, graph) {
     this.table = table;
+    followZone(table.zone);
+    this.units = null;
     this.picker?.close();
     this.picker = table.key.length ? new Picker({ table: table.name, label: keyLabel(table.key), mayScan: true, noun: "keys", singular: "key", most: MOST_KEYS, onPick: (keys) => go(changed({ key: keys })) }) : null;
     entitle(table.name);
@@ -111,15 +106,6 @@ class MaterializedView {
     renew(this.head, titleline, definition, cql, plan, replace(this.toolbar));
   }
 
-  async followLag(signal) {
-    if (!document.hidden) {
-      // The rows are useful without the lag, and the tab "Status" reports the problem.
-      const status = await getJson("/v1/status", {}, signal).catch(() => null);
-      if (!signal.aborted) refresh(this.lag, status ? statusTags(this.node, status) : h("span", { class: "tag" }, "delay unknown"));
-    }
-    if (!signal.aborted) setTimeout(() => this.followLag(signal), LAG_INTERVAL_MS);
-  }
-
   async showKeys(signal) {
     const { table, params } = this;
     const keys = this.picker ? [...new Set(params.getAll("key"))].slice(0, MOST_KEYS) : [];
@@ -128,13 +114,18 @@ class MaterializedView {
     this.range = range.from === undefined ? {} : range;
     if (keys.length) return this.showLiveRows(keys, signal);
     const { series, next } = this.picker ? await getJson("/v1/series", { table: table.name, limit: MOST_LISTED_KEYS }, signal) : { series: [] };
-    const size = next ? "large" : table.needs_key ? "by key" : await this.probe(signal);
+    const size = next ? "large" : this.isReadByKey() ? "by key" : await this.probe(signal);
     signal.throwIfAborted();
     const listed = series.map(({ key }) => joinKey(key));
     if (size === "small") return this.showLiveRows([], signal);
     if (size === "large" || listed.length > MOST_KEYS) return this.showOverview(series, signal);
     if (listed.length) return settle(changed({ key: listed }));
     return replace(this.body, empty("No rows yet", `The view ${table.name} has no rows. Publish events, and start the services:`, h("code", {}, "fluvial run")));
+  }
+
+  /** Another resolution of a small view can be large, or need keys. */
+  isReadByKey() {
+    return this.table.needs_key || (Boolean(this.picker) && this.table.resolutions.length > 1);
   }
 
   /** Whether the first rows of a view without keys are the ones to show: its newest, or those that it ranks highest. */
@@ -162,64 +153,79 @@ class MaterializedView {
     this.range = range;
     replace(this.body, this.overview.elements, table.needs_key ? null : takeAlong(queryOf(table, [], range)));
     this.overview.show({ table, order, range, listed: series.map(({ key }) => joinKey(key)) }, signal);
-    this.showToolbar(table.time ? rangeBar(controls) : null, null, rankingStatement(table, order, range));
+    this.showToolbar(table.time ? rangeBar(controls) : null, rankingStatement(table, order, range));
   }
 
   async showLiveRows(keys, signal) {
-    const { table, range } = this;
-    const answers = await this.read(keys, signal);
+    const { table, known, params } = this;
+    const readSelected = async () => {
+      const selection = await selectRows(table, known, params, keys, signal);
+      return { ...selection, answers: await this.read(selection.source, keys, selection.queried, signal) };
+    };
+    const [first, units] = await Promise.all([readSelected(), unitsOf(known.get(table.latest), keys, signal)]);
+    signal.throwIfAborted();
+    const { asked, source, resolutions } = first;
+    this.units = units;
     replace(this.chart, this.stack.element, this.bars);
-    replace(this.body, this.facts, h("div", { class: "answer" }, this.rows, this.chart), takeAlong(queryOf(table, keys, range)));
-    const shown = this.showRows(keys, answers);
-    const ranges = table.time ? rangeBar({ range: range.from === undefined ? { text: "all" } : range, shown, presets: ["all"] }) : null;
-    this.showToolbar(ranges, keys.length ? h("a", { href: changed({ key: null }) }, "Show all keys") : null, `FROM ${quoteName(table.name)} LIMIT 100`);
-    const hasGrownLarge = (newer) => !keys.length && newer[0].next && !this.hasMeaningfulStart();
-    const show = (newer) => (hasGrownLarge(newer) ? this.update(this.params) : this.showRows(keys, newer));
-    followChanges({ table: table.name, keys, mark: this.liveMark }, () => this.read(keys, signal).then(show, (problem) => this.fail(problem, signal)), signal);
+    replace(this.body, this.facts, h("div", { class: "answer" }, this.rows, this.chart), takeAlong(queryOf(source, keys, first.queried)));
+    const { lines, shown } = this.showRows(keys, first);
+    const isAll = first.range.from === undefined && resolutions.length < 2;
+    const ranges = table.time ? rangeBar({ range: isAll ? { text: "all" } : asked, shown, presets: spansOf(resolutions) }) : null;
+    const split = lines?.series.length > 1 && lines.labels.length > 1 ? splitChoice(lines.labels, params) : null;
+    const allKeys = keys.length ? h("a", { href: changed({ key: null }) }, "Show all keys") : null;
+    this.showToolbar(ranges, `FROM ${quoteName(source.name)} LIMIT 100`, resolutionChoice(first), isReadByTime(table) ? columnChoices(numbersOf(table), first.chosen) : null, split, allKeys);
+    const show = (newer) => {
+      const hasGrownLarge = !keys.length && newer.answers[0].next && !this.hasMeaningfulStart();
+      if (hasGrownLarge || newer.source !== source) this.update(params);
+      else renewBounds(this.toolbar, this.showRows(keys, newer).shown);
+    };
+    followChanges({ table: source.name, keys, mark: this.liveMark }, () => readSelected().then(show, (problem) => this.fail(problem, signal)), signal);
   }
 
-  showToolbar(ranges, allKeys, sql) {
+  showToolbar(ranges, sql, ...controls) {
     const timeColumn = ranges ? h("span", { class: "unit" }, `Range of ${this.table.time}`) : null;
-    renew(this.toolbar, timeColumn, ranges, allKeys, h("a", { href: link("sql", { sql }) }, "Filter and sort with SQL"));
+    renew(this.toolbar, timeColumn, ranges, controls, h("a", { href: link("sql", { sql }) }, "Filter and sort with SQL"));
   }
 
   /** Draw one column of the leading keys of an overview. Returns a note if the chart lacks older rows. */
   async drawKeys(keys, column, signal) {
     this.stack.element.hidden = true;
-    const answers = await this.read(keys, signal);
-    this.drawLines(chartOf(this.table, listRows(this.table, answers), { isOfAllKeys: false, column }).lines);
+    const answers = await this.read(this.table, keys, this.range, signal);
+    const drawn = numbersOf(this.table).some(({ name }) => name === column) ? [column] : null;
+    this.drawLines(chartOf(this.table, listRows(this.table, answers), { isOfAllKeys: false, drawn }).lines, this.range);
     return answers.some(({ next }) => next) ? `at most the newest ${integer(ROWS_PER_KEY)} rows of each` : null;
   }
 
-  async read(keys, signal) {
+  async read(table, keys, range, signal) {
     const groups = keys.length ? keys.map((key) => [key]) : [[]];
-    const answers = await Promise.all(groups.map((group) => readRows(this.table, { keys: group, range: this.range, limit: ROWS_PER_KEY }, signal)));
+    const answers = await Promise.all(groups.map((group) => readRows(table, { keys: group, range, limit: ROWS_PER_KEY }, signal)));
     signal.throwIfAborted();
     return answers;
   }
 
   /** Returns the time range on screen, or null. */
-  drawLines(lines) {
-    const { from = -Infinity, to } = this.range;
-    const shown = to === undefined ? lines && { from: Math.max(from, lines.from), to: lines.to } : this.range;
+  drawLines(lines, range) {
+    const { from = -Infinity, to } = range;
+    const shown = to === undefined ? lines && { from: Math.max(from, lines.from), to: lines.to } : range;
     this.stack.element.hidden = !lines;
-    if (lines) this.stack.show({ ...lines, from: shown.from, to: shown.to, colours: seriesColours(lines.series.map(({ joined }) => joined)) });
-    return shown ?? null;
+    if (!lines) return shown ?? null;
+    const colours = seriesColours(lines.series.map(({ joined }) => joined));
+    this.stack.show({ ...lines, from: shown.from, to: shown.to, colours, units: this.units, splitBy: splitPosition(lines.labels, this.params) });
+    return shown;
   }
 
-  /** Returns the time range on screen, or null. */
-  showRows(keys, answers) {
-    const { table } = this;
+  /** Returns the `lines` of the chart, and the time range that is `shown`. Both may be missing. */
+  showRows(keys, { source: table, answers, range, resolutions, columns: drawn }) {
     const rows = listRows(table, answers);
     if (!keys.length) this.picker?.expect(new Set(rows.map((row) => JSON.stringify(table.key.map((name) => row[name])))).size);
     const columns = columnsOf(table);
-    const { lines, bars } = chartOf(table, rows, { isOfAllKeys: !keys.length });
+    const { lines, bars } = chartOf(table, rows, { isOfAllKeys: !keys.length, drawn });
     refresh(this.bars, bars);
     this.chart.hidden = !lines && !bars;
     const isPartial = answers.some(({ next }) => next);
     const ofKeys = keys.length ? ` of ${plural(keys.length, "chosen key")}` : "";
     const facts = [
-      `${isPartial ? (isReadByTime(table) ? "The newest " : "The first ") : ""}${plural(rows.length, "row")}${ofKeys}`,
+      `${isPartial ? (isReadByTime(table) ? "The newest " : "The first ") : ""}${plural(rows.length, "row")}${ofKeys}${resolutions.length > 1 ? ` from ${resolutionLabel(table)}` : ""}`,
       rows.length > SHOWN_ROWS ? `${integer(SHOWN_ROWS)} are listed` : null,
       lines?.omitted ? `the chart has ${lines.series.length} of ${integer(lines.series.length + lines.omitted)} series${keys.length ? "" : ", those with the largest values"}` : null,
       isPartial ? "downloads have all rows" : null,
@@ -228,7 +234,7 @@ class MaterializedView {
     const list = dataTable("result", "Rows", columns.map(({ name, type }) => columnHead(name, type)), body);
     refresh(this.rows, ...list.children);
     refresh(this.facts, facts.filter(Boolean).join("; "));
-    return this.drawLines(lines);
+    return { lines, shown: this.drawLines(lines, range) };
   }
 
   unmount() {

@@ -12,14 +12,16 @@ export const [MOST_SERIES, MOST_BARS] = [8, 40];
 const positionsOf = (columns, test) => [...columns.keys()].filter((i) => test(columns[i].type));
 
 /**
- * Lines, if the result has a time and numbers. Its text columns are the key of a series.
- * @returns {{table, series, columns, from, to, omitted: number}} for a ChartStack; null if no series has several rows, or one has a time twice.
+ * Lines, if the result has a time and numbers. Its text columns are the key of a series, and one of the type "final"
+ * is false in early rows. `step` is the distance between its times, if that is known.
+ * @returns {{step, labels, series, columns, from, to, omitted: number}} for a ChartStack; null if no series has several rows, or one has a time twice.
  */
-export function timeSeriesOf({ columns, rows }) {
+export function timeSeriesOf({ columns, rows }, { step, mostColumns = MOST_COLUMNS } = {}) {
   const [time] = positionsOf(columns, (type) => type === "timestamp" || type === "date");
-  const numbers = positionsOf(columns, isNumeric).slice(0, MOST_COLUMNS);
+  const numbers = positionsOf(columns, isNumeric).slice(0, mostColumns);
   if (time === undefined || !numbers.length) return null;
   const keys = positionsOf(columns, (type) => type === "text" || type === "boolean");
+  const [final] = positionsOf(columns, (type) => type === "final");
   const timeOf = (row) => (columns[time].type === "date" ? (parseInstant(row[time], fromWall) ?? NaN) : millis(row[time]));
   const timed = rows.map((row) => ({ at: timeOf(row), row })).filter(({ at }) => !Number.isNaN(at));
   const groups = [...Map.groupBy(timed, ({ row }) => joinKey(keys.map((i) => String(row[i]))))];
@@ -30,12 +32,12 @@ export function timeSeriesOf({ columns, rows }) {
   const series = groups.slice(0, MOST_SERIES).map(([joined, group]) => {
     group.sort((a, b) => a.at - b.at);
     const values = named.map(({ position, name }) => [` ${name}`, group.map(({ row }) => row[position])]);
-    return { joined, key: keys.map((i) => String(group[0].row[i])), columns: { time: group.map(({ at }) => at), ...Object.fromEntries(values) } };
+    return { joined, key: keys.map((i) => String(group[0].row[i])), columns: { time: group.map(({ at }) => at), final: group.map(({ row }) => row[final] !== false), ...Object.fromEntries(values) } };
   });
   const [from, to] = [Math.min(...series.map((one) => one.columns.time[0])), Math.max(...series.map((one) => one.columns.time.at(-1)))];
-  // The space before each name keeps it apart from "time", and from the columns that mean something in a pipeline's table.
-  const drawn = named.map(({ position, name }) => ({ name: ` ${name}`, type: columns[position].type, role: "other", isNumber: true }));
-  return from < to ? { table: { time: "time", window: "event" }, series, columns: drawn, from, to, omitted: groups.length - series.length } : null;
+  // The space before each name keeps it apart from "time" and "final".
+  const drawn = named.map(({ position, name }) => ({ role: "other", ...columns[position], name: ` ${name}` }));
+  return from < to ? { step, labels: keys.map((i) => columns[i].name), series, columns: drawn, from, to, omitted: groups.length - series.length } : null;
 }
 
 /**

@@ -12,12 +12,13 @@ const shortType = (type) => type.toLowerCase().replace(" with time zone", "tz");
 
 /** A table's name, its columns, and a statement that shows some rows and reads few. */
 function describeTable(table) {
-  const names = [...table.key, ...table.parts, table.time, ...table.columns.slice(0, 4).map(({ name }) => name)];
+  const leading = [...new Set([...table.key, table.time].filter(Boolean))];
+  const names = [...new Set([...leading, ...table.types.keys()])].slice(0, leading.length + 4);
   return {
     name: table.name,
-    group: table.isView ? "Views" : "Pipelines",
+    group: "Views",
     columns: [...table.types].map(([name, type]) => ({ name, type: shortType(table.sql_types?.[name] ?? type) })),
-    example: `SELECT ${names.filter(Boolean).map(quoteName).join(", ")}\nFROM ${quoteName(table.name)}\nLIMIT 100`,
+    example: `SELECT ${names.map(quoteName).join(", ")}\nFROM ${quoteName(table.name)}\nLIMIT 100`,
   };
 }
 
@@ -53,7 +54,7 @@ export class SqlSidebar {
       declared.push(...(await declaration()).stored_tables.map(describeStoredTable));
       declared.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
       const groups = Map.groupBy(declared, ({ group }) => group);
-      const lists = ["Tables", "Views", "Pipelines"].filter((title) => groups.has(title)).map((title) => h("section", {}, h("h2", {}, title), groups.get(title).map(tableEntry)));
+      const lists = ["Tables", "Views"].filter((title) => groups.has(title)).map((title) => h("section", {}, h("h2", {}, title), groups.get(title).map(tableEntry)));
       replace(this.schema, lists, h("a", { href: link("sql", { sql: "SHOW TABLES" }) }, "List all that SQL can read"));
       this.onTables(declared);
     } catch (problem) {

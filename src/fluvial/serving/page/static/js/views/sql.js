@@ -16,7 +16,7 @@ import { barsOf, timeSeriesOf } from "./sql-chart.js";
 import { SqlSidebar } from "./sql-sidebar.js";
 
 export const title = "SQL";
-export const isOffered = (declared) => declared.tables.length + declared.views.length + declared.stored_tables.length > 0;
+export const isOffered = (declared) => declared.views.length + declared.stored_tables.length > 0;
 export const mount = (root) => new SqlView(root);
 
 const SHOWN_ROWS = 1000;

@@ -1,6 +1,7 @@
-// The SELECT of a view, and the steps that keep it up to date.
+// The SELECT of a view, what it reads, and the steps that keep it up to date.
 
 import { h, replace } from "../dom.js";
+import { link } from "../router.js";
 
 // The strategy of the steps that store nothing. Every view has some.
 const STATELESS = "per batch";
@@ -23,4 +24,13 @@ export function stepList(steps) {
     return h("li", {}, heading, costs.map((cost) => h("p", { class: "hint" }, cost)));
   });
   return h("ol", { class: "plan" }, items);
+}
+
+/** Links to the nodes of the graph that a view reads, and to the views that read it. */
+export function lineageOf(node, graph) {
+  const linkTo = (other) => (other.kind === "view" ? h("a", { href: link("views", { table: other.name }) }, other.name) : (other.table ?? other.name));
+  const list = (label, nodes) => (nodes.length ? h("span", {}, label, nodes.map((other, i) => [i ? ", " : " ", linkTo(other)])) : null);
+  const inputs = node.inputs.map((input) => graph.find(({ id }) => id === input.node));
+  const readers = graph.filter(({ kind, inputs: theirs }) => kind === "view" && theirs.some((input) => input.node === node.id));
+  return h("p", { class: "facts lineage" }, list("Reads", inputs), list("Read by", readers));
 }

@@ -2,6 +2,7 @@
 
 import { getJson } from "../api.js";
 import { cell, isNumeric } from "../cells.js";
+import { defaultColumns } from "../chart/panels.js";
 import { plural } from "../format.js";
 import { compareKeys } from "../keys.js";
 import { rfc3339, zone } from "../time.js";
@@ -20,6 +21,10 @@ export function columnsOf(table) {
   };
   return [...table.types].map(([name, type]) => ({ name, type: typeOf(name, type) }));
 }
+
+/** The columns that can be drawn, with what they measure if that is known. */
+export const numbersOf = (table) =>
+  columnsOf(table).filter(({ type }) => isNumeric(type)).map((column) => ({ role: "other", ...table.measures.find(({ name }) => name === column.name), ...column }));
 
 export const rowCell = (row, { name, type }) => cell(type === "text" ? row[name]?.toString() : row[name], type);
 
@@ -93,20 +98,25 @@ function drawColumns(time, numbers, rows) {
   return timeSeriesOf({ columns, rows: numbers.flatMap(({ name }) => rows.map((row) => [row[time.name], name, row[name]])) });
 }
 
-/** `lines` for a ChartStack, or else an element with `bars`, or neither. If `column` is a number, it is the only one. */
-export function chartOf(table, rows, { isOfAllKeys, column: only }) {
+/** `lines` for a ChartStack, or else an element with `bars`, or neither. `drawn` names the numbers of lines. */
+export function chartOf(table, rows, { isOfAllKeys, drawn }) {
   const columns = columnsOf(table);
   const named = (names) => names.map((name) => columns.find((column) => column.name === name));
-  const allNumbers = columns.filter(({ type }) => isNumeric(type));
-  const numbers = allNumbers.some(({ name }) => name === only) ? named([only]) : allNumbers;
+  const allNumbers = numbersOf(table);
+  const numbers = allNumbers.filter(({ name }) => !isReadByTime(table) || !drawn || drawn.includes(name));
   const measure = numbers.find(({ name }) => name === mainOrder(table).column) ?? numbers[0];
   if (!measure) return {};
   const key = named(table.key.filter((name) => name !== table.time));
   const texts = columns.filter(({ type }) => type === "text");
   if (isReadByTime(table)) {
     const [time] = named([table.time]);
-    if (!texts.length && numbers.length > 1 && haveOneScale(numbers, rows)) return { lines: drawColumns(time, numbers, rows) };
-    const drawBy = (labels) => timeSeriesOf(resultOf([time, ...labels, ...numbers], isOfAllKeys ? putLargestFirst(labels.map(({ name }) => name), measure, rows) : rows));
+    const hasMean = numbers.some(({ role }) => role === "mean");
+    if (!texts.length && !hasMean && numbers.length > 1 && haveOneScale(numbers, rows)) return { lines: drawColumns(time, numbers, rows) };
+    const final = table.types.get("final") === "boolean" ? [{ name: "final", type: "final" }] : [];
+    const drawBy = (labels) => {
+      const ordered = isOfAllKeys ? putLargestFirst(labels.map(({ name }) => name), measure, rows) : rows;
+      return timeSeriesOf(resultOf([time, ...labels, ...(drawn ? numbers : defaultColumns(numbers)), ...final], ordered), { step: table.step_ms, mostColumns: Infinity });
+    };
     // Without a suitable key, the texts may tell the series apart.
     const lines = drawBy(key) ?? drawBy(texts);
     // With one row for each key, as of its latest reading, bars compare the keys.
@@ -115,7 +125,7 @@ export function chartOf(table, rows, { isOfAllKeys, column: only }) {
   const isKeyRepeated = key.length > 0 && splitRuns(table.key, rows).length < rows.length;
   const labels = table.order.length || isKeyRepeated ? [...texts, ...named(table.time ? [table.time] : [])] : key;
   if (!labels.length) return {};
-  const drawn = [...labels, measure];
-  if (table.order.length || rows.length <= MOST_BARS) return { bars: barsOf(resultOf(drawn, rows)) };
-  return { bars: barsOf(resultOf(drawn, sortDescending(measure, rows)), (count) => `the ${count} largest of ${plural(rows.length, "row")}`) };
+  const shown = [...labels, measure];
+  if (table.order.length || rows.length <= MOST_BARS) return { bars: barsOf(resultOf(shown, rows)) };
+  return { bars: barsOf(resultOf(shown, sortDescending(measure, rows)), (count) => `the ${count} largest of ${plural(rows.length, "row")}`) };
 }

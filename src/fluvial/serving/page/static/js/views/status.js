@@ -1,4 +1,4 @@
-// Status: servers and services, the declared graph with its lag and repairs, and the ledger. Its address is ?view=pipeline.
+// Status: servers and services, the declared graph with its lag, and the ledger.
 
 import { getJson } from "../api.js";
 import { columnHead, dataTable } from "../cells.js";
@@ -83,11 +83,10 @@ export function mount(root) {
     const seconds = view.seconds_since_last;
     mark(true, `${clockTime(millis(view.at))} ${zone()}${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
     refresh(summary, verdict(view), servers(view), viewStates(view));
-    const legend = h("p", { class: "facts" }, "Each record that was read from Kafka is counted once. Dead letters could not be processed, and are kept with the reason. Ticks only advance the time.");
-    // Views have no watermarks, and each repeats the ledger of its tables.
-    const hasPipelines = graph.nodes.some(({ kind }) => kind === "pipeline");
-    const ledger = hasPipelines ? ledgerTable(view) : h("details", {}, h("summary", {}, "Counts for each view"), ledgerTable(view));
-    refresh(accounts, storedTables(view, graph.nodes), h("section", {}, h("h2", {}, "What happened to the records"), legend, ledger), hasPipelines ? watermarks(view) : null);
+    const legend = h("p", { class: "facts" }, "Each record that was read from Kafka is counted once. Dead letters could not be processed, and are kept with the reason. Marks are fluvial's own records, such as those that advance the time.");
+    // Each view repeats the ledger of its tables.
+    const ledger = h("details", {}, h("summary", {}, "Counts for each view"), ledgerTable(view));
+    refresh(accounts, storedTables(view, graph.nodes), h("section", {}, h("h2", {}, "What happened to the records"), legend, ledger));
     graph.show(view);
   }
 
@@ -163,18 +162,4 @@ function viewStates(view) {
   const titles = [...["View", "State", `Has all events until (${zone()})`, "Waiting for"].map((text) => columnHead(text)), ...COST_TITLES.map((text) => columnHead(text, "integer"))];
   const legend = h("p", { class: "facts" }, h("span", {}, "Views with a problem come first, then the busiest. Totals count since a view was built. For the cost of each step, run ", h("code", {}, "fluvial explain --analyze")));
   return h("section", {}, h("h2", {}, "Views"), legend, dataTable("costs", "States and costs of views", titles, view.views.map(row)));
-}
-
-function watermarks(view) {
-  if (!view.watermarks.length) return null;
-  const row = (w) =>
-    h("tr", {}, h("td", {}, w.topic), h("td", { class: "n" }, w.partition), h("td", {}, w.watermark !== null ? instant(millis(w.watermark)) : "none yet"), h("td", { class: "n" }, w.lag_seconds === null ? "–" : duration(w.lag_seconds * 1000)));
-  const worst = view.watermarks.reduce((most, w) => Math.max(most, w.lag_seconds ?? 0), 0);
-  return h(
-    "section",
-    {},
-    h("h2", {}, "Event time"),
-    h("p", { class: "facts" }, `How far the events of each partition have advanced in time (its watermark). The slowest is ${duration(worst * 1000)} behind the clock`),
-    h("details", {}, h("summary", {}, `${integer(view.watermarks.length)} partitions`), h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Partition"), h("th", { scope: "col" }, `Watermark (${zone()})`), h("th", { scope: "col", class: "n" }, "Behind the clock"))), h("tbody", {}, view.watermarks.map(row))))),
-  );
 }
