@@ -272,10 +272,6 @@ class Sink:
         self._pool.shutdown()
         close(self._session)
 
-    async def write_ahead(self, records: RecordColumns) -> None:
-        """Write rows before their turn, without the app. Their turn still comes, and yields their dead letters."""
-        await self._write_slices(await self._in_thread(partial(TopicRecords, [records])))
-
     async def _agent(self, stream: Any) -> None:
         async for batch in stream:
             if batch.topic in self._idle_topics:
@@ -390,9 +386,7 @@ class Sink:
             await asyncio.sleep(SLOW_WRITE_SECONDS)
             self.app.advancing_topics.add(topic)
 
-    async def _write_slices(
-        self, taken: TopicRecords, on_progress: Callable[[int], None] = lambda _: None
-    ) -> list[RowError]:
+    async def _write_slices(self, taken: TopicRecords, on_progress: Callable[[int], None]) -> list[RowError]:
         """Write the records; return the errors of those that are invalid or that Cassandra rejects.
 
         ``on_progress`` gets offsets before which all records are written, and need no dead letter.

@@ -5,7 +5,7 @@ later, so a `SnapshotBuffer` is allocated and touched beforehand, in the backgro
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import prod
 from typing import Any, NamedTuple, Protocol
@@ -13,9 +13,8 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.base.formats.columnar.record_arrays import Table, as_records, as_words, mapped
+from fluvial.base.formats.columnar.record_arrays import mapped
 from fluvial.base.formats.columnar.records import I64
-from fluvial.errors import CheckpointError
 
 BLOCK_BYTES = 128 << 10
 _PAGE, _LINE = 4096, 64
@@ -169,49 +168,6 @@ class SnapshotBuffer:
         out = self.empty(array.shape, array.dtype.type)
         np.copyto(out, array)
         return out
-
-
-def store_table(name: str, table: Table, buffer: SnapshotBuffer) -> dict[str, NDArray[Any]]:
-    """Return a copy of an array of records as a table of words, and the names of its fields as ``<name>.fields``."""
-    names = table.dtype.names or ()
-    words = buffer.copy(as_words(table))
-    # The type only decides about compression: shuffling does not help with doubles.
-    has_doubles = any(table.dtype[field].kind == "f" for field in names)
-    return {name: words.view(np.float64) if has_doubles else words, f"{name}.fields": field_names(" ".join(names))}
-
-
-def field_names(names: str) -> NDArray[np.uint8]:
-    """Return names, separated by spaces, as the array that a checkpoint stores."""
-    return np.frombuffer(names.encode(), np.uint8)
-
-
-def load_table(arrays: Mapping[str, NDArray[Any]], name: str, new: Callable[[int], Table]) -> Table:
-    """Return the records that `store_table` stored; possibly a view. Fields that it lacked have the values of ``new``.
-
-    Raises:
-        CheckpointError: it has a field that this version does not know, so a part of the state would be lost.
-    """
-    words, kind = arrays[name].view(np.int64), new(0).dtype
-    stored, known = _stored_names(arrays, name), list(kind.names or ())
-    if stored == known:
-        return as_records(words, kind)
-    if unknown := [field for field in stored if field not in known]:
-        raise CheckpointError(
-            f"the table {name} of a checkpoint has unknown fields: {', '.join(unknown)}",
-            hint="use the version that wrote it, or `fluvial apply --rebuild PIPELINE` to reprocess the log",
-        )
-    table = new(len(words))
-    as_words(table)[:, [known.index(field) for field in stored]] = words
-    return table
-
-
-def stored_field(arrays: Mapping[str, NDArray[Any]], name: str, field: str) -> I64:
-    """Return one field of the records that `store_table` stored, as a view of words."""
-    return arrays[name].view(np.int64)[:, _stored_names(arrays, name).index(field)]
-
-
-def _stored_names(arrays: Mapping[str, NDArray[Any]], name: str) -> list[str]:
-    return arrays[f"{name}.fields"].tobytes().decode().split()
 
 
 def rows_as_array(row_class: type[NamedTuple], rows: Iterable[tuple[int, ...]]) -> NDArray[np.int64]:

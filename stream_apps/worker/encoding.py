@@ -3,11 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-import numpy as np
-
 from fluvial.base.formats.avro.encoder import Encoder
-from fluvial.base.formats.avro.schema import ColumnSpec, DatumWriter
-from fluvial.base.formats.columnar.columns import double_lists, doubles, longs, repeat_text, string_lists
+from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.base.formats.columnar.keys import record_keys
 from fluvial.base.formats.columnar.records import Column, Spans
 from fluvial.base.transport.deletions import DELETED_HEADER
@@ -63,26 +60,3 @@ def as_deletions(topic: str, keys: Spans, values: Spans) -> EncodedRecords:
     headers = ((DELETED_HEADER, b"true"),)
     records = [ProducerRecord(key, value, headers) for key, value in zip(keys.tolist(), values.tolist(), strict=True)]
     return EncodedRecords(topic, records)
-
-
-def encode_with_blanks(encoder: Encoder, columns: Mapping[str, Column]) -> Spans:
-    """Encode records of which only some fields are given; see `blank_column`."""
-    count = len(next(iter(columns.values())))
-    fields = encoder.layout.columns
-    return encoder.encode({f.name: columns[f.name] if f.name in columns else blank_column(f, count) for f in fields})
-
-
-def blank_column(field: ColumnSpec, count: int) -> Column:
-    """Return nulls if the field allows them, and otherwise zeros, false, or empty texts and lists."""
-    is_required = field.null_index < 0
-    match field.kind:
-        case "long":
-            return longs(np.zeros(count), np.full(count, is_required))
-        case "double":
-            return doubles(np.zeros(count), np.full(count, is_required))
-        case "span":
-            return repeat_text("" if is_required else None, count)
-        case "strings":
-            return string_lists([[]] * count)
-        case "doubles":
-            return double_lists([[]] * count)

@@ -25,16 +25,14 @@ from fluvial.sinks.bursts import BatchRequest, BurstSender
 from fluvial.sinks.encoded_batches import EncodedBatch, EncodedBatchMessage, EncodedBatchProtocol, EncodedBatchRows
 from fluvial.sinks.flow_control import FailureAction, action_for
 from fluvial.sinks.rows import RowBatches, row_batches
-from fluvial.sinks.tables import result_target
-from fluvial.stream_apps.declare.tables import Table
-from support.sink_rows import SMALL, columns_of, read_batches
+from support.sink_rows import SMALL, expiring_rows, read_batches
 
 QUORUM = cassandra.ConsistencyLevel.LOCAL_QUORUM
 
 
 def made() -> RowBatches:
     rows = [("a", 60_000 * i, 1.5 * i, 0, i) for i in range(50)]
-    columns, stamps = result_target(Table("small", ("sensor_id",), "day", retention_days=1)).rows(columns_of(rows))
+    columns, stamps = expiring_rows(rows, 1)
     return row_batches(SMALL, columns, np.arange(50), stamps, now_ms=0, rows_per_batch=100)
 
 

@@ -17,13 +17,6 @@ from support.transport import fresh_topic
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
-PIPELINE = """
-from fluvial import Count, Declaration, Pipeline, Tumbling
-from fluvial.stream_apps.declare.topics import READINGS
-
-counts = Pipeline(READINGS, key="sensor_id", window=Tumbling(60_000), aggregates={"readings": Count()}, table="counts")
-DECLARATION = Declaration((counts,))
-"""
 SQL = """
 CREATE TABLE shops (shop VARCHAR PRIMARY KEY, region VARCHAR);
 CREATE TABLE sales (shop VARCHAR NOT NULL, sold TIMESTAMPTZ NOT NULL, cents BIGINT)
@@ -32,7 +25,7 @@ CREATE TABLE visits (shop VARCHAR NOT NULL, n INTEGER) WITH (key = 'shop', exter
 CREATE MATERIALIZED VIEW constant AS SELECT 1 AS one;
 CREATE MATERIALIZED VIEW over_constant AS SELECT sum(one) AS one FROM constant;
 CREATE MATERIALIZED VIEW clock AS SELECT count(*) AS sales FROM sales WHERE sold > now() - INTERVAL 5 SECOND;
-CREATE MATERIALIZED VIEW over_pipeline AS SELECT sum(readings) AS readings FROM counts;
+CREATE MATERIALIZED VIEW built_in AS SELECT count(*) AS readings FROM iot_readings;
 CREATE MATERIALIZED VIEW copied AS SELECT sum(n) AS n FROM visits;
 CREATE MATERIALIZED VIEW changing AS SELECT region, count(*) AS shops FROM shops GROUP BY ALL;
 CREATE MATERIALIZED VIEW hours AS SELECT date_trunc('hour', sold) AS hour, sum(cents) AS cents FROM sales GROUP BY ALL;
@@ -78,14 +71,11 @@ def test_no_task_fails_for_any_kind_of_view(cluster_settings, tmp_path, monkeypa
         async with Fluvial(settings=configured(views.settings, worker={"pipelines": names})) as app, app.running():
             await asyncio.to_thread(operate, views)
 
-    (tmp_path / "counts.py").write_text(PIPELINE)
     api = {"url": f"http://127.0.0.1:{free_port()}"}
     cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")}, api=api)
     with fresh_topic(cluster.kafka) as source:
         sql = SQL.format(source=source)
-        with deployed_views(
-            cluster, tmp_path, sql, str(tmp_path / "counts.py"), partitions=DEFAULT_PARTITIONS
-        ) as views:
+        with deployed_views(cluster, tmp_path, sql, partitions=DEFAULT_PARTITIONS) as views:
             publish(views, source)
             watch = TaskWatch(monkeypatch, max_seconds=2)
             views.catch_up()

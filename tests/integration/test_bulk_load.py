@@ -9,12 +9,14 @@ from cassandra.query import SimpleStatement
 from fluvial.base.cassandra import connected
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.operations.cluster import ClusterSpec
-from fluvial.pipelines.oracle.comparison import NODE_LOCAL
 from fluvial.sinks.writer import CassandraWriter
 from support.bulk_loads import ROWS, create_random_table
 from support.servers import disposable_cluster, unique_keyspace
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:Failed creating named tuple")]
+
+# The contacted node returns only its own data. The driver has no name for this consistency level.
+NODE_LOCAL = 11
 
 
 def yield_table_factory(cassandra, replicas=1):

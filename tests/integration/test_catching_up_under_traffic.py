@@ -17,17 +17,10 @@ SQL = """
 CREATE MATERIALIZED VIEW sensors AS SELECT sensor_id, count(*) AS n FROM iot_readings GROUP BY ALL;
 CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM iot_readings;
 """
-PIPELINE = """
-from fluvial import Count, Declaration, Pipeline, Tumbling
-
-SITES = Pipeline("iot.readings", key="site", window=Tumbling(3_600_000), aggregates={"n": Count()}, table="sites")
-DECLARATION = Declaration(SITES)
-"""
 
 
 @pytest.mark.trial
-def test_views_and_pipelines_catch_up(cluster_settings, tmp_path):
-    (tmp_path / "sites.py").write_text(PIPELINE)
+def test_views_catch_up(cluster_settings, tmp_path):
     is_over = threading.Event()
     acknowledged = []
 
@@ -41,18 +34,16 @@ def test_views_and_pipelines_catch_up(cluster_settings, tmp_path):
                 await asyncio.sleep(0.005)
 
     with (
-        deployed_views(
-            cluster_settings, tmp_path, SQL, str(tmp_path / "sites.py"), partitions=DEFAULT_PARTITIONS
-        ) as views,
+        deployed_views(cluster_settings, tmp_path, SQL, partitions=DEFAULT_PARTITIONS) as views,
         ThreadPoolExecutor(1) as pool,
     ):
         publishing = pool.submit(asyncio.run, keep_publishing(views.settings))
         try:
             until(lambda: acknowledged or publishing.done(), 120)
-            for command in (["run", "--until-caught-up"], ["apply", "--rebuild", "total,sites"]):
+            for command in (["run", "--until-caught-up"], ["apply", "--rebuild", "total,sensors"]):
                 count = len(acknowledged)
                 views.commands.run(*command)
-                for table in ("total", "sites"):
+                for table in ("total", "sensors"):
                     assert sum(row.n for row in views.session.execute(f"SELECT n FROM {table}")) >= count
         finally:
             is_over.set()

@@ -1,7 +1,6 @@
 """Checkpoints in a real topic: recovery, clean-up and interrupted writes."""
 
 import asyncio
-from typing import Any
 
 import numpy as np
 import pytest
@@ -14,15 +13,12 @@ from fluvial.deployment.provision.topics import CHECKPOINT_BYTES, TopicSpec, ens
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.reading import read_topic
-from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore
-from fluvial.stream_apps.worker.stage import PartitionStage
-from support import large_stages
 
 pytestmark = pytest.mark.integration
 
 STATE_ID = StateId("iot.readings", 0, 0)
-SENSORS = 20_000
+ROWS = 20_000
 
 
 def create(kafka: KafkaSettings, topic: str) -> None:
@@ -30,22 +26,34 @@ def create(kafka: KafkaSettings, topic: str) -> None:
     ensure_topics(AdminClient(librdkafka_config(kafka)), [TopicSpec(topic, 1, 1, config)])
 
 
-async def write(kafka: KafkaSettings, store: CheckpointStore, stage: PartitionStage) -> CheckpointStats:
-    async with Publisher(kafka) as publisher:
-        return await store.write(publisher, STATE_ID, stage.next_offset, stage.state(stage.snapshot_buffer()))
+def make_rows(count: int, seed: int) -> np.ndarray:
+    """Return a state of many blocks."""
+    return np.random.default_rng(seed).integers(0, 1 << 20, (count, 16))
 
 
-def recover(kafka: KafkaSettings, topic: str) -> tuple[PartitionStage, CheckpointStore]:
-    store, stage = CheckpointStore(kafka, topic, 1), large_stages.stage()
-    found = store.load([STATE_ID])
-    if STATE_ID in found:
-        assert stage.restore(found[STATE_ID]) == []
-    return stage, store
+def write(kafka: KafkaSettings, store: CheckpointStore, offset: int, rows: np.ndarray) -> CheckpointStats:
+    snapshot = {
+        "offset": offset,
+        "ledger": {"view": {"records": offset}},
+        "components": {"view": {"arrays": {"rows": rows}}},
+    }
+
+    async def publish() -> CheckpointStats:
+        async with Publisher(kafka) as publisher:
+            return await store.write(publisher, STATE_ID, offset, snapshot)
+
+    return asyncio.run(publish())
 
 
-def arrays(stage: PartitionStage) -> dict[str, bytes]:
-    parts: dict[str, Any] = stage.state()["components"]
-    return {f"{c}.{n}": a.tobytes() for c, part in parts.items() for n, a in arrays_of(part["arrays"]).items()}
+def open_store(kafka: KafkaSettings, topic: str) -> CheckpointStore:
+    store = CheckpointStore(kafka, topic, 1)
+    store.load([STATE_ID])
+    return store
+
+
+def recover(kafka: KafkaSettings, topic: str) -> tuple[int, bytes]:
+    snapshot = CheckpointStore(kafka, topic, 1).load([STATE_ID])[STATE_ID]
+    return snapshot["offset"], snapshot["components"]["view"]["arrays"]["rows"].tobytes()
 
 
 def keys(kafka: KafkaSettings, topic: str) -> set[bytes]:
@@ -53,20 +61,15 @@ def keys(kafka: KafkaSettings, topic: str) -> set[bytes]:
     return {key for key, value in latest.items() if value is not None}
 
 
-def test_stage_is_restored_and_old_checkpoints_are_deleted(kafka: KafkaSettings, topic: str) -> None:
+def test_state_is_restored_and_old_checkpoints_are_deleted(kafka: KafkaSettings, topic: str) -> None:
     create(kafka, topic)
-    stage, store = recover(kafka, topic)
-    assert stage.next_offset == 0
-    blocks = 0
-    for round_number in range(4):
-        for batch in large_stages.batches(SENSORS * (1 + (round_number == 0)), stage.next_offset):
-            large_stages.fold(stage, batch)
-        blocks = max(blocks, asyncio.run(write(kafka, store, stage)).blocks)
-        restored, _ = recover(kafka, topic)
-        assert restored.next_offset == stage.next_offset
-        assert arrays(restored) == arrays(stage)
+    store = open_store(kafka, topic)
+    for offset in range(1, 5):
+        rows = make_rows(ROWS, offset)
+        blocks = write(kafka, store, offset, rows).blocks
+        assert recover(kafka, topic) == (offset, rows.tobytes())
     assert len(keys(kafka, topic)) <= 2 * (blocks + 1) + 1  # with their manifests, and the claim
-    assert CheckpointStore(kafka, topic, 1).ledgers([STATE_ID]) == {STATE_ID: (stage.next_offset, stage.ledger())}
+    assert CheckpointStore(kafka, topic, 1).ledgers([STATE_ID]) == {STATE_ID: (4, {"view": {"records": 4}})}
 
 
 def test_late_zombie_does_not_spoil_the_checkpoints_of_its_successor(kafka: KafkaSettings, topic: str) -> None:
@@ -88,12 +91,10 @@ def test_late_zombie_does_not_spoil_the_checkpoints_of_its_successor(kafka: Kafk
 
 def test_small_changes_write_small_checkpoints(kafka: KafkaSettings, topic: str) -> None:
     create(kafka, topic)
-    stage, store = recover(kafka, topic)
-    for batch in large_stages.batches(SENSORS):
-        large_stages.fold(stage, batch)
-    full = asyncio.run(write(kafka, store, stage))
-    large_stages.fold(stage, large_stages.readings(SENSORS, range(100), per_second=SENSORS))
-    partial = asyncio.run(write(kafka, store, stage))
+    store, rows = open_store(kafka, topic), make_rows(ROWS, 1)
+    full = write(kafka, store, 1, rows)
+    rows[:100] += 1
+    partial = write(kafka, store, 2, rows)
     assert partial.bytes < full.bytes / 5
 
 
@@ -103,19 +104,14 @@ def test_small_changes_write_small_checkpoints(kafka: KafkaSettings, topic: str)
 def test_interrupted_checkpoint_leaves_a_valid_one(kafka: KafkaSettings, topic: str, failpoint: str) -> None:
     """`tests/faults/test_matrix.py` and `make faults ROW=3` kill whole workers at these failpoints."""
     create(kafka, topic)
-    stage, store = recover(kafka, topic)
-    for batch in large_stages.batches(SENSORS):
-        large_stages.fold(stage, batch)
-    asyncio.run(write(kafka, store, stage))
-    before = arrays(stage), stage.next_offset
-    for batch in large_stages.batches(2 * SENSORS, stage.next_offset):
-        large_stages.fold(stage, batch)
+    store, before, after = open_store(kafka, topic), make_rows(ROWS, 1), make_rows(2 * ROWS, 2)
+    write(kafka, store, 1, before)
     failpoints.arm({failpoints.VARIABLE: f"checkpoint.{failpoint}"})
     with pytest.raises(failpoints.FailpointError):
-        asyncio.run(write(kafka, store, stage))
+        write(kafka, store, 2, after)
     failpoints.arm({})
-    after = arrays(stage), stage.next_offset
-    restored, store = recover(kafka, topic)
-    assert (arrays(restored), restored.next_offset) == (after if "clean-up" in failpoint else before)
-    blocks = [asyncio.run(write(kafka, store, restored)).blocks for _ in range(2)]
+    offset, rows = (2, after) if "clean-up" in failpoint else (1, before)
+    assert recover(kafka, topic) == (offset, rows.tobytes())
+    store = open_store(kafka, topic)
+    blocks = [write(kafka, store, offset, rows).blocks for _ in range(2)]
     assert len(keys(kafka, topic)) <= blocks[0] + 3  # with two manifests and the claim

@@ -1,156 +1,177 @@
-"""Import data sets, process them with all shipped pipelines on real servers, and compare each cell with the oracle."""
+"""The shipped applications on real servers: from simulated events, through Kafka and the workers, to plain CQL."""
 
 import json
-import os
 import signal
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
-from functools import cached_property
-from pathlib import Path
+from datetime import UTC, datetime
 
+import duckdb
+import pyarrow as pa
 import pytest
 
+from fluvial.base.cassandra import connected
 from fluvial.base.transport.groups import GroupProgress
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.oracle.batch import batch_rows
-from fluvial.pipelines.oracle.comparison import as_table, identity
-from fluvial.pipelines.oracle.oracle import OracleResult, Row, run
-from fluvial.pipelines.plan.graph import plan_topics
 from fluvial.settings import Settings
-from fluvial.stream_apps.plan.loading import load_catalog
 from support.commands import Commands, environment
 from support.deployment import separate_deployment
 from support.kafka_oracle import partitions_of, read_partition, registry
-from support.oracle_tables import compare, read_table
+from support.oracle_tables import plain
 from support.programs import FLUVIAL
-from support.real_data import MICROCLIMATE_MEASURES, lorawan_frames, microclimate, wikipedia_edits
 from support.settings import configured
 from support.waiting import until
 
 pytestmark = [pytest.mark.extended, pytest.mark.integration]
 
+# The events cross the end of a month, and so of every kind of bucket.
+SIMULATION = ("--start", "2026-02-28T23:15:00Z", "--duration", "5400", "--disorder", "200", "--duplicates", "0.1")
+STATISTICS = """
+count(*) AS count, sum(value) AS sum, avg(value) AS mean, min(value) AS min, max(value) AS max, stddev_pop(value) AS stddev,
+arg_min(value, (event_time, sequence)) AS first, arg_max(value, (event_time, sequence)) AS last
+"""
+USES = "(SELECT *, unnest(list_distinct(hashtags)) AS hashtag FROM posts)"
+
+
+def select_windows(source: str, key: str, size_ms: int, aggregates: str) -> str:
+    start = f"event_time // {size_ms} * {size_ms}"
+    columns = f"{key}, {start} AS window_start, {start} + {size_ms} AS window_end, true AS final, {aggregates}"
+    return f"SELECT {columns} FROM {source} GROUP BY ALL"
+
+
+# By view: its documented partition key, and its rows in other words than those of the application. Times are epoch ms.
+RESULTS = {
+    "sensor_minute": ("sensor_id, metric, day", select_windows("readings", "sensor_id, metric", 60_000, STATISTICS)),
+    "sensor_hour": ("sensor_id, metric, month", select_windows("readings", "sensor_id, metric", 3_600_000, STATISTICS)),
+    "site_day": ("site, day", select_windows("readings", "site, sensor_id, metric", 86_400_000, STATISTICS)),
+    "sensor_latest": (
+        "sensor_id, metric",
+        "SELECT sensor_id, metric, max(event_time) AS window_start, arg_max(value, event_time) AS value "
+        "FROM readings GROUP BY ALL",
+    ),
+    "network_minute": ("network, day", select_windows("posts", "network", 60_000, "count(*) AS count")),
+    "hashtag_minute": ("network, hashtag, day", select_windows(USES, "network, hashtag", 60_000, "count(*) AS count")),
+    "hashtag_authors": (
+        "network, hashtag, month",
+        select_windows(USES, "network, hashtag", 3_600_000, "count(*) AS posts, count(DISTINCT author_id) AS authors"),
+    ),
+    "trending_hour": ("network, month", select_windows(USES, "network", 3_600_000, "count(*) AS sum")),
+    "author_sessions": (
+        "author_id, month",
+        """
+        WITH gaps AS (
+            SELECT *, event_time - lag(event_time) OVER (PARTITION BY author_id ORDER BY event_time) AS gap FROM posts
+        ), sessions AS (
+            SELECT *, count(*) FILTER (gap > 1800000) OVER (PARTITION BY author_id ORDER BY event_time) AS session FROM gaps
+        )
+        SELECT author_id, min(event_time) AS window_start, count(*) AS count FROM sessions GROUP BY author_id, session
+        """,
+    ),
+}
+
 
 @dataclass(frozen=True)
 class Deployment:
-    """The command line with the test's servers, and its own topics, keyspace and consumer groups."""
+    """The shipped applications, with their own topics, keyspace and consumer groups."""
 
     settings: Settings
     commands: Commands
 
-    @cached_property
-    def pipelines(self) -> tuple[Pipeline, ...]:
-        """The shipped pipelines, with the topics that the planner has chosen for them."""
-        return load_catalog(self.settings).engine.pipelines
+    def read_events(self, topic: str) -> list[dict]:
+        """Return the events in a topic, with their repetitions."""
+        brokers, name = self.settings.kafka.brokers, self.settings.kafka.topic(topic)
+        schemas = registry(self.settings.registry.url)
+        partitions = (read_partition(brokers, schemas, name, number) for number in partitions_of(brokers, name))
+        return [record.event for records in partitions for record in records if record.event]
 
-    def fluvial(self, *arguments: str) -> str:
-        """Run a command to its end and return its stdout."""
-        return self.commands.run(*arguments).out
+    def interrupt_worker(self, topic: str, stop_signal: int, program, *arguments: str) -> None:
+        """Run a worker until it has committed some of a topic's records."""
+        progress = GroupProgress(self.settings.kafka)
+
+        def has_committed() -> bool:
+            positions = progress.positions(self.settings.worker.group, [self.settings.kafka.topic(topic)])
+            return any(position.committed > 0 for position in positions)
+
+        with self.commands.started(*arguments, program=program) as worker:
+            until(lambda: has_committed() or worker.poll() is not None, 300, "the worker commits offsets")
+            assert worker.poll() is None
+            worker.send_signal(stop_signal)
+            assert worker.wait(120) == (0 if stop_signal == signal.SIGTERM else -stop_signal)
 
 
 @pytest.fixture(scope="module")
 def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
-    with separate_deployment(cluster_settings, "e2e") as separate:
-        settings = configured(separate, worker={"checkpoint_seconds": 0.5})
+    # The successor of a killed worker need not wait for its session to time out.
+    worker = {"checkpoint_seconds": 0.5, "shipped": True, "instance_id": "only"}
+    with separate_deployment(configured(cluster_settings, kafka={"partitions": 2}, worker=worker), "e2e") as settings:
         deployment = Deployment(settings, Commands(environment(settings), tmp_path_factory.mktemp("e2e")))
-        deployment.fluvial("init")
+        deployment.commands.run("init")
         yield deployment
 
 
-@pytest.fixture(autouse=True)
-def _use_small_data_sets(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The oracle needs many minutes for the complete data sets, so they need a second variable."""
-    if not os.environ.get("FLUVIAL_TEST_COMPLETE_END_TO_END"):
-        monkeypatch.delenv("FLUVIAL_TEST_DATA", raising=False)
+@pytest.fixture(scope="module")
+def events(deployment: Deployment) -> Iterator[duckdb.DuckDBPyConnection]:
+    """Let a stopped, a killed and a last worker process all events. Provide the ``readings`` and ``posts`` that must count."""
+    run = deployment.commands.run
+    run("simulate", "sensors", "--keys", "3", *SIMULATION)
+    readings = deployment.read_events("iot.readings")
+    faust = ("-A", "fluvial.stream_apps", "worker", "-l", "warn", "--without-web")
+    deployment.interrupt_worker("iot.readings", signal.SIGTERM, FLUVIAL.with_name("faust"), *faust)
+    run("simulate", "posts", "--keys", "30", *SIMULATION)
+    posts = deployment.read_events("social.posts")
+    deployment.interrupt_worker("social.posts", signal.SIGKILL, FLUVIAL, "worker")
+
+    deleted = [{name: post[name] for name in ("post_id", "author_id", "network", "event_time")} for post in posts[::7]]
+    (deployment.commands.folder / "deleted.ndjson").write_text("".join(f"{json.dumps(post)}\n" for post in deleted))
+    run("import", "social.deletions", "deleted.ndjson")
+    run("run", "--until-caught-up")
+
+    with closing(duckdb.connect()) as database:
+        for name, rows in {"sent_readings": readings, "sent_posts": posts, "deleted": deleted}.items():
+            database.from_arrow(pa.Table.from_pylist(rows)).create(name)
+        database.execute("CREATE TABLE readings AS SELECT DISTINCT * FROM sent_readings")
+        database.execute("CREATE TABLE posts AS SELECT DISTINCT * FROM sent_posts ANTI JOIN deleted USING (post_id)")
+        assert 0 < database.table("readings").shape[0] < len(readings)
+        yield database
 
 
-def import_file(d: Deployment, topic: str, *arguments: str | Path, **fields: str) -> None:
-    mappings = [x for field, column in fields.items() for x in ("--map", f"{field}={column}")]
-    d.fluvial("import", topic, *map(str, arguments), *mappings, "--complete", "--rejected", ".")
+def find_partition(row: dict, key: list[str]) -> tuple:
+    day = datetime.fromtimestamp(row["window_start"] / 1000, UTC).date()
+    cells = row | {"day": day, "month": day.replace(day=1)}
+    return tuple(cells[name] for name in key)
 
 
-def import_readings(d: Deployment) -> None:
-    measures = ",".join(MICROCLIMATE_MEASURES)
-    import_file(d, "iot.readings", microclimate(), "--melt", measures, sensor_id="site", event_time="date_time")
-    import_file(
-        d,
-        "iot.readings",
-        lorawan_frames(),
-        "--melt",
-        "decoded.payload.*",
-        sensor_id="dev_eui",
-        sequence="fcnt",
-        event_time="reported_at",
-    )
+@pytest.mark.parametrize("view", RESULTS)
+def test_plain_cql_returns_the_rows_of_sql(
+    deployment: Deployment, events: duckdb.DuckDBPyConnection, view: str
+) -> None:
+    key = RESULTS[view][0].split(", ")
+    expected = events.sql(RESULTS[view][1]).to_arrow_table().to_pylist()
+    names = list(expected[0])
+    cassandra = deployment.settings.cassandra
+    with connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
+        select = session.prepare(
+            f"SELECT {', '.join(names)} FROM {view} WHERE {' AND '.join(f'{one} = ?' for one in key)}"
+        )
+        partitions = [list(session.execute(select, cells)) for cells in {find_partition(row, key) for row in expected}]
+        [(count,)] = session.execute(f"SELECT count(*) FROM {view}")
+
+    assert count == len(expected)
+    for rows in partitions:
+        starts = [row.window_start for row in rows]
+        assert starts == sorted(starts, reverse=True)
+    stored = sorted(tuple(map(plain, row)) for rows in partitions for row in rows)
+    for row, wanted in zip(stored, sorted(tuple(row.values()) for row in expected), strict=True):
+        assert row == pytest.approx(wanted, rel=1e-13, abs=1e-6)
 
 
-def import_posts(d: Deployment) -> None:
-    post = {"author_id": "user", "network": "channel", "hashtags": "page", "text": "comment", "event_time": "time"}
-    import_file(d, "social.posts", wikipedia_edits(), "--format", "ndjson", "--hash", "post_id=time,user,page", **post)
+@pytest.mark.usefixtures("events")
+def test_all_views_equal_their_own_text(deployment: Deployment) -> None:
+    assert "No problems found" in deployment.commands.run("audit", "--recompute").out
 
 
-def differences(d: Deployment, pipeline: Pipeline) -> tuple[int, list[str]]:
-    """Return the number of rows in a pipeline's table, and all cells that differ from the oracle."""
-    plan = plan_topics(d.pipelines)[pipeline.source]
-    upstream = 0
-    if plan.upstream is not None:
-        upstream = len(GroupProgress(d.settings.kafka).positions("nobody", [plan.upstream]))
-    c = d.settings.cassandra
-    table = read_table(c.contact_points.split(","), c.port, c.keyspace, pipeline.table.name)
-    brokers = d.settings.kafka.brokers
-    expected = []
-    for partition in partitions_of(brokers, pipeline.source):
-        records = list(read_partition(brokers, registry(d.settings.registry.url), pipeline.source, partition))
-        live = run(pipeline, records, upstream_partitions=upstream, partition=partition, exhausted=True)
-        if pipeline.is_repaired and (live.ledger.late or live.ledger.filtered):
-            expected += with_origins(pipeline, batch_rows(pipeline, records, upstream_partitions=upstream), live, table)
-        else:
-            expected += live.rows
-    return len(table), compare(pipeline, expected, table)
-
-
-def with_origins(pipeline: Pipeline, rows: list[Row], live: OracleResult, table: list[Row]) -> Iterator[Row]:
-    """Yield the rows of a batch query with the origin of their live rows, or of the later repair that the table has."""
-    newest = as_table(pipeline, [*table, *live.rows])
-    for row in rows:
-        origin = newest.get(identity(pipeline, row), row)
-        yield row | {name: origin[name] for name in ("final", "source_partition", "source_offset")}
-
-
-def test_tables_match_the_oracle_after_worker_restarts(deployment: Deployment) -> None:
-    progress, group = GroupProgress(deployment.settings.kafka), deployment.settings.worker.group
-    topics = list(plan_topics(deployment.pipelines))
-
-    def processed() -> int:
-        return sum(max(p.committed, 0) for p in progress.positions(group, topics))
-
-    faust = FLUVIAL.with_name("faust")
-    faust_worker = (signal.SIGTERM, faust, "-A", "fluvial.stream_apps", "worker", "-l", "warn", "--without-web")
-    # Each worker gets new data, because the first one may have processed everything before it stops.
-    rounds = ((import_readings, faust_worker), (import_posts, (signal.SIGKILL, FLUVIAL, "worker")))
-    for import_more, (stop_signal, program, *arguments) in rounds:
-        import_more(deployment)
-        before = processed()
-        with deployment.commands.started(*arguments, program=program) as worker:
-            until(lambda b=before: processed() > b or worker.poll() is not None, 300, "the worker commits offsets")
-            assert worker.poll() is None
-            worker.send_signal(stop_signal)
-            assert worker.wait(120) == (0 if stop_signal == signal.SIGTERM else -stop_signal)
-    deployment.fluvial("run", "--until-caught-up")
-    for pipeline in deployment.pipelines:
-        rows, differing = differences(deployment, pipeline)
-        assert rows > 0, pipeline.name
-        assert differing[:10] == [], f"{pipeline.name}: {len(differing)} differences"
-
-
-def test_second_run_changes_nothing(deployment: Deployment) -> None:
-    deployment.fluvial("run", "--until-caught-up")
-    for pipeline in load_catalog(deployment.settings).select("trending_hour,author_sessions"):
-        assert differences(deployment, pipeline)[1][:10] == []
-
-
-def test_query_returns_results(deployment: Deployment) -> None:
-    span = ("--from", "2020-01-01", "--to", "2020-01-02", "--format", "json")
-    out = deployment.fluvial("query", "sensor_hour", "arc1045", "ambient_temperature", *span)
-    rows = [json.loads(line) for line in out.splitlines()]
-    assert len(rows) == 24
-    assert all(r["final"] for r in rows)
+def test_query_returns_results(deployment: Deployment, events: duckdb.DuckDBPyConnection) -> None:
+    key = events.sql("SELECT sensor_id, metric FROM readings ORDER BY ALL").fetchone()
+    span = ("--from", "2026-02-28", "--to", "2026-03-02", "--format", "json")
+    rows = map(json.loads, deployment.commands.run("query", "sensor_hour", *key, *span).out.splitlines())
+    assert [row["final"] for row in rows] == [True, True]

@@ -1,4 +1,4 @@
-"""Monitoring of running services: metrics, health, the observed pipeline state, and ``fluvial doctor``."""
+"""Monitoring of running services: metrics, health, the observed state, and ``fluvial doctor``."""
 
 import signal
 import socket
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.deployment.monitoring.pipeline import PipelineObserver
+from fluvial.deployment.monitoring.observer import DeploymentObserver
 from fluvial.settings import Settings
 from support.commands import Commands, environment
 from support.deployment import Deployment, deployment, sample_records
@@ -43,7 +43,7 @@ def wait_until_passes(check: Callable[[], None], seconds: float = 300) -> None:
 def test_run_serves_metrics_and_stops_cleanly(deployed: Deployment, tmp_path: Path) -> None:
     port = free_port()
     overrides = {"FLUVIAL_WATCH__PORT": str(port), "FLUVIAL_WORKER__CHECKPOINT_SECONDS": "0.5"}
-    name, topic = deployed.minute.name, deployed.minute.source
+    name, topic = deployed.minute.name, deployed.topic
 
     def ready() -> None:
         assert get(port, "/readyz")[0] == 200
@@ -51,14 +51,12 @@ def test_run_serves_metrics_and_stops_cleanly(deployed: Deployment, tmp_path: Pa
     def check_metrics() -> None:
         """Check all metrics at once, because partitions and tables report at different times."""
         metrics = scrape(port)
-        outcomes = {f: metrics.value("fluvial_worker_events_total", pipeline=name, fate=f) for f in OUTCOMES}
-        assert outcomes["aggregated"] + outcomes["duplicate"] + outcomes["late"] == 100
+        outcomes = {f: metrics.value("fluvial_worker_events_total", view=name, fate=f) for f in OUTCOMES}
+        assert outcomes["aggregated"] + outcomes["duplicate"] == 100
         assert outcomes["dead_lettered"] == 3
         assert metrics.value("fluvial_ledger_difference") == 0
         assert metrics.value("fluvial_sink_rows_total") > 0
-        assert metrics.value("fluvial_end_to_end_seconds_count", table=deployed.minute.table.name) > 0
-        assert metrics.value("fluvial_event_time_lag_seconds", topic=topic) < 60
-        assert metrics.value("fluvial_ticker_ticks_total", topic=topic) > 0
+        assert metrics.value("fluvial_sink_delay_seconds_count", table=name) > 0
         lag = metrics.value("kafka_consumergroup_group_lag", group=deployed.settings.worker.group, topic=topic)
         assert 0 <= lag < metrics.value("kafka_partition_latest_offset", topic=topic)
         assert metrics.value("fluvial_checkpoints_total") > 0
@@ -73,19 +71,19 @@ def test_run_serves_metrics_and_stops_cleanly(deployed: Deployment, tmp_path: Pa
         assert get(port, "/healthz")[0] == 0
 
 
-OUTCOMES = ("aggregated", "duplicate", "late", "dead_lettered", "tick")
+OUTCOMES = ("aggregated", "duplicate", "dead_lettered", "tick")
 
 
 def test_occupied_port_is_reported(deployed: Deployment, tmp_path: Path) -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
-        error = commands(deployed, tmp_path).run("ticker", "--http-port", str(listener.getsockname()[1]), code=1).err
+        error = commands(deployed, tmp_path).run("sink", "--http-port", str(listener.getsockname()[1]), code=1).err
     assert "cannot serve /metrics at 127.0.0.1 port" in error
 
 
-def test_observed_pipeline_agrees_with_its_services(deployed: Deployment) -> None:
-    observer = PipelineObserver(deployed.settings, deployed.catalog)
+def test_observed_state_agrees_with_its_services(deployed: Deployment) -> None:
+    observer = DeploymentObserver(deployed.settings, deployed.catalog)
     try:
         observer.observe()
         deployed.publish(sample_records()[:10])
@@ -94,16 +92,15 @@ def test_observed_pipeline_agrees_with_its_services(deployed: Deployment) -> Non
         observer.close()
     assert [s.name for s in view.servers if s.ok] == ["kafka", "registry", "cassandra"]
     topics = {t.name: t for t in view.topics}
-    assert (topics[deployed.minute.source].per_second or 0) > 0
+    assert (topics[deployed.topic].per_second or 0) > 0
     [worker] = [g for g in view.groups if g.role == "worker"]
     assert worker.lag >= 10
     assert worker.lag_seconds is not None
     assert view.adds_up
-    by_pipeline = {line.pipeline: line for line in view.ledger}
-    assert by_pipeline[deployed.minute.name].dead_lettered == 3
-    assert by_pipeline[deployed.minute.name].behind >= 10
-    assert {m.partition for m in view.watermarks if m.watermark is not None} == {0, 1}
-    assert (view.aside[0].dead_letters, view.aside[0].late > 0) == (3, True)
+    by_name = {line.name: line for line in view.ledger}
+    assert by_name[deployed.minute.name].dead_lettered == 3
+    assert by_name[deployed.minute.name].behind >= 10
+    assert view.aside[0].dead_letters == 3
 
 
 def test_doctor_reports_only_differences_from_the_declaration(deployed: Deployment, tmp_path: Path) -> None:
@@ -137,7 +134,7 @@ def test_unreachable_servers_are_findings(deployed: Deployment) -> None:
     )
     errors = {a.area for a in examine(unreachable, deployed.catalog) if a.level == "error"}
     assert errors == {"registry", "cassandra"}
-    observer = PipelineObserver(unreachable, deployed.catalog)
+    observer = DeploymentObserver(unreachable, deployed.catalog)
     try:
         view = observer.observe()
     finally:

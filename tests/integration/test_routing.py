@@ -101,7 +101,7 @@ def test_many_partitions_begin_with_one_task_and_their_batches_stay_whole(
 
 
 @pytest.mark.trial
-async def test_program_shares_a_routed_topic_with_a_pipeline_and_another_group(cluster_settings: Settings) -> None:
+async def test_program_shares_a_routed_topic_with_another_group(cluster_settings: Settings) -> None:
     view = "CREATE MATERIALIZED VIEW {} AS SELECT count(*) AS n FROM rooms WHERE event_time < now();"
     declarations = [
         Declaration(ROOM_MINUTE, schemas=SCHEMA),

@@ -5,31 +5,32 @@ import random
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from unittest import mock
 from unittest.mock import MagicMock
 
-import numpy as np
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.base.cassandra import close, connect, connected
+from fluvial import Declaration
+from fluvial.base.cassandra import connect, connected
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
-from fluvial.base.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimits
 from fluvial.base.transport.publisher import ProducerRecord, Publisher
 from fluvial.errors import SinkError
-from fluvial.pipelines.shipped import HASHTAG_MINUTE, NETWORK_MINUTE, SENSOR_MINUTE, TRENDING_HOUR
 from fluvial.services.sink import DeadLetterWriter
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
-from fluvial.sinks.tables import prepare_insert, readings_target, result_target
+from fluvial.sinks.tables import declared_target, prepare_insert
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.plan.graph import Catalog
 from support.oracle_tables import read_table
 from support.running_sink import (
     MINUTE_MS,
+    MINUTE_TARGET,
+    SENSOR_MINUTE,
+    SQL,
     Row,
     decoder,
     encoded,
@@ -63,8 +64,7 @@ def tables(cassandra: CassandraSettings) -> Iterator[CassandraSettings]:
 @pytest.fixture(autouse=True)
 def empty_tables(tables: CassandraSettings) -> None:
     with connected(tables, "write", keyspace=tables.keyspace) as session:
-        for name in ("sensor_minute", "sensor_readings", "trending_hour"):
-            session.execute(f"TRUNCATE {name}", timeout=60)
+        session.execute("TRUNCATE sensor_minute", timeout=60)
 
 
 def table_rows(tables: CassandraSettings, name: str) -> list[dict]:
@@ -109,8 +109,7 @@ async def test_tables_converge_for_any_order_and_repetition(
         half = len(rows) // 2
         for partition, part in enumerate((rows[:half], rows[half:])):
             publish(kafka, topic, encoded(MINUTES, minute_columns(part)), partition)
-        target = result_target(SENSOR_MINUTE.table)
-        async with running_sink(kafka, tables, topic, MINUTES, target, partitions=2) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET, partitions=2) as running:
             await running.catch_up()
             counts = running.sink.writer.counts
             assert counts.rows + counts.superseded == len(rows)
@@ -127,7 +126,7 @@ async def test_backlog_is_streamed_or_else_written_with_cql(kafka, tables, monke
         async with Publisher(kafka) as publisher:
             changes = minute_changes([*((row, False) for row in rows), (rows[0], True)])
             await (await publisher.publish_records(topic, changes))
-        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             await running.catch_up()
     assert running.sink.writer.counts.bulk_loaded == (0 if stream_fails else len(rows))
     assert running.sink.counts.read == len(rows) + 2
@@ -160,7 +159,7 @@ async def test_written_slices_are_committed_while_a_slow_one_waits(kafka, tables
     with fresh_topic(kafka) as topic, fresh_dead_letters(kafka, topic):
         async with Publisher(kafka) as publisher:
             await (await publisher.publish_records(topic, records))
-        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             await eventually(lambda: len(written_slices) == 3)
             [prefix] = running.sink.app.consumer.prefixes.values()
             assert prefix.committable == (0 if has_dead_letter else 10)
@@ -173,7 +172,7 @@ async def test_written_slices_are_committed_while_a_slow_one_waits(kafka, tables
 async def test_watchdog_hears_of_progress_within_a_slow_slice(kafka, tables, monkeypatch) -> None:
     monkeypatch.setattr("fluvial.sinks.writer.SLOW_WRITE_SECONDS", 0)
     with fresh_topic(kafka) as topic:
-        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             reported_topics = set()
             running.sink.app.advancing_topics = MagicMock(update=reported_topics.update)
             publish(kafka, topic, encoded(MINUTES, minute_columns([("a", TODAY_MS, 1.0, 0, 1)])))
@@ -193,7 +192,7 @@ async def test_deletion_removes_the_versions_up_to_its_own_in_any_order(
     written = newest([row for row, is_deleted in changes if not is_deleted])
     with fresh_topic(kafka) as topic:
         async with (
-            running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running,
+            running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running,
             Publisher(kafka) as publisher,
         ):
             for part in (changes[:450], changes[450:]):
@@ -207,8 +206,7 @@ async def test_deletion_removes_the_versions_up_to_its_own_in_any_order(
 async def test_newest_generation_wins_then_the_highest_offset(kafka: KafkaSettings, tables: CassandraSettings) -> None:
     steps = [(2.0, 0, 200), (1.0, 0, 100), (3.0, 1, 50), (4.0, 0, 10_000)]
     with fresh_topic(kafka) as topic:
-        target = result_target(SENSOR_MINUTE.table)
-        async with running_sink(kafka, tables, topic, MINUTES, target) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             seen = []
             for mean, generation, offset in steps:
                 publish(kafka, topic, encoded(MINUTES, minute_columns([("a", TODAY_MS, mean, generation, offset)])))
@@ -221,16 +219,17 @@ async def test_expired_rows_are_skipped_and_others_expire_on_time(
     kafka: KafkaSettings, tables: CassandraSettings
 ) -> None:
     old = TODAY_MS - 91 * DAY_MS
+    expiring_sql = SQL.replace("bucket = 'day'", "bucket = 'day', retention = '90 days'")
     with fresh_topic(kafka) as topic:
         publish(kafka, topic, encoded(MINUTES, minute_columns([("old", old, 1.0, 0, 1), ("new", TODAY_MS, 1.0, 0, 2)])))
-        target = result_target(replace(SENSOR_MINUTE.table, retention_days=90))
+        target = declared_target(Catalog([Declaration.from_sql(expiring_sql)]).results["sensor_minute"])
         async with running_sink(kafka, tables, topic, MINUTES, target) as running:
             await running.catch_up()
             assert running.sink.writer.counts.expired == 1
     assert [r["sensor_id"] for r in table_rows(tables, "sensor_minute")] == ["new"]
     with connected(tables, "read", keyspace=tables.keyspace) as session:
         [(ttl,)] = session.execute("SELECT TTL(mean) FROM sensor_minute")
-    expected = (TODAY_MS + MINUTE_MS + 90 * DAY_MS) / 1000 - time.time()
+    expected = (TODAY_MS + 90 * DAY_MS) / 1000 - time.time()
     assert ttl == pytest.approx(expected, abs=120)
 
 
@@ -241,7 +240,7 @@ async def test_invalid_rows_are_dead_lettered_without_delaying_others(
     long_key = encoded(MINUTES, minute_columns([("x" * 70_000, TODAY_MS, 1.0, 0, 1)]))
     with fresh_topic(kafka) as topic, fresh_dead_letters(kafka, topic) as dead:
         publish(kafka, topic, [good[0][:9], *good, None, *long_key])
-        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             await running.catch_up()
             counts = running.sink.counts
             assert (counts.read, counts.dead_lettered, counts.nulls) == (4, 2, 1)
@@ -252,7 +251,6 @@ async def test_invalid_rows_are_dead_lettered_without_delaying_others(
 
 async def test_small_partitions_share_a_request_and_keep_their_own_errors(kafka, tables) -> None:
     good = encoded(MINUTES, minute_columns([(sensor, TODAY_MS, 1.0, 0, 1) for sensor in "abc"]))
-    target = result_target(SENSOR_MINUTE.table)
     bad_offsets = {}
 
     def note_errors(records, errors):
@@ -263,7 +261,7 @@ async def test_small_partitions_share_a_request_and_keep_their_own_errors(kafka,
         for partition, values in enumerate([[b"bad", good[0]], [good[1]], [good[2], b"bad", b"bad"]]):
             publish(kafka, topic, values, partition)
         async with running_sink(
-            kafka, tables, topic, MINUTES, target, partitions=3, dead_letters=note_errors
+            kafka, tables, topic, MINUTES, MINUTE_TARGET, partitions=3, dead_letters=note_errors
         ) as running:
             await running.catch_up()
             assert running.sink.writer.counts.batches == 1
@@ -276,7 +274,7 @@ async def test_few_rows_need_a_thread_only_to_look_up_their_schema(kafka, tables
     row_of_other_schema = b"\0\0\0\0\x63" + row[5:]
     thread_calls = []
     with fresh_topic(kafka) as topic, fresh_dead_letters(kafka, topic):
-        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             for value in (row, row, row_of_other_schema):
                 with mock.patch.object(running.sink, "_in_thread", wraps=running.sink._in_thread) as in_thread:
                     publish(kafka, topic, [value])
@@ -293,7 +291,7 @@ async def test_row_rejected_by_cassandra_is_dead_lettered_and_the_others_are_wri
     rows: list[Row] = [("a" if i != 7 else "x" * 70_000, TODAY_MS - i * MINUTE_MS, 1.0, 0, i) for i in range(20)]
     with fresh_topic(kafka) as topic, fresh_dead_letters(kafka, topic) as dead:
         publish(kafka, topic, encoded(MINUTES, minute_columns(rows)))
-        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             await running.catch_up()
             assert (running.sink.counts.dead_lettered, running.sink.writer.counts.rows) == (1, 19)
         assert ends(kafka, dead) == [1]
@@ -308,14 +306,15 @@ async def test_sink_pauses_if_nearly_all_rows_are_bad(kafka: KafkaSettings, tabl
         writer = DatumWriter(load_schema("fluvial.DeadLetter"), 1)
         limits = DeadLetterLimits(ratio=1.0, run=30)
         strict = {"dead_letters": DeadLetterWriter(writer, limits), "limits": limits}
-        target = result_target(SENSOR_MINUTE.table)
-        async with running_sink(kafka, tables, topic, MINUTES, target, group=group, **strict) as first:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET, group=group, **strict) as first:
             await eventually(first.sink.pauses.list_bad_ranges)
         assert committed(kafka, group, topic)[0] in (-1001, 0)
         assert ends(kafka, dead) == [0]
         # With a higher limit, the sink resumes at the same offset.
         lenient = DeadLetterWriter(writer, DeadLetterLimits(ratio=1.0, run=31))
-        async with running_sink(kafka, tables, topic, MINUTES, target, group=group, dead_letters=lenient) as second:
+        async with running_sink(
+            kafka, tables, topic, MINUTES, MINUTE_TARGET, group=group, dead_letters=lenient
+        ) as second:
             await second.catch_up()
         assert ends(kafka, dead) == [30]
     assert list(means(tables)) == [("a", TODAY_MS)]
@@ -324,63 +323,15 @@ async def test_sink_pauses_if_nearly_all_rows_are_bad(kafka: KafkaSettings, tabl
 async def test_restarted_sink_continues_where_the_last_one_stopped(
     kafka: KafkaSettings, tables: CassandraSettings
 ) -> None:
-    target = result_target(SENSOR_MINUTE.table)
     with fresh_topic(kafka) as topic:
         publish(kafka, topic, encoded(MINUTES, minute_columns([("a", TODAY_MS, 1.0, 0, 1)])))
-        async with running_sink(kafka, tables, topic, MINUTES, target) as first:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as first:
             await first.catch_up()
         publish(kafka, topic, encoded(MINUTES, minute_columns([("b", TODAY_MS, 2.0, 0, 2)])))
-        async with running_sink(kafka, tables, topic, MINUTES, target, group=first.group) as second:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET, group=first.group) as second:
             await second.catch_up()
             assert second.sink.writer.counts.rows == 1
     assert {k[0]: v[0] for k, v in means(tables).items()} == {"a": 1.0, "b": 2.0}
-
-
-async def test_lists_are_replaced_as_a_whole(kafka: KafkaSettings, tables: CassandraSettings) -> None:
-    window = {"window_start": longs([TODAY_MS, TODAY_MS]), "window_end": longs([TODAY_MS + 3_600_000] * 2)}
-    columns = {
-        "network": spans_from_strings(["n", "n"]),
-        **window,
-        "sum": doubles([3, 5]),
-        "top": string_lists([["a", "b", "c"], ["ä", ""]]),
-        "top_counts": double_lists([[3, 2, 1], [4, 1]]),
-        "duplicates": longs([0, 0]),
-        "final": longs([0, 1]),
-        "generation": longs([0, 0]),
-        "source_partition": longs([0, 0]),
-        "source_offset": longs([1, 2]),
-    }
-    values = encoded(TRENDING_HOUR.result_topic, columns)
-    with fresh_topic(kafka) as topic:
-        target = result_target(TRENDING_HOUR.table)
-        async with running_sink(kafka, tables, topic, TRENDING_HOUR.result_topic, target) as running:
-            for value in [*values, values[0], values[1]]:
-                publish(kafka, topic, [value])
-                await running.catch_up()
-    [row] = table_rows(tables, "trending_hour")
-    assert (row["top"], row["top_counts"], row["final"]) == (["ä", ""], [4.0, 1.0], True)
-
-
-async def test_raw_readings_have_one_row_per_identity(kafka: KafkaSettings, tables: CassandraSettings) -> None:
-    columns = {
-        "sensor_id": spans_from_strings(["a"] * 4),
-        "site": spans_from_strings(["here"] * 4),
-        "metric": spans_from_strings(["t"] * 4),
-        "event_time": longs([TODAY_MS] * 4),
-        "value": doubles([1.5, 1.5, 2.5, 2.5]),
-        "unit": spans_from_strings([None] * 4),
-        "sequence": longs([7, 7, 0, 0], np.array([True, True, False, False])),
-    }
-    with fresh_topic(kafka) as topic:
-        publish(kafka, topic, encoded("iot.readings", columns))
-        async with running_sink(kafka, tables, topic, "iot.readings", readings_target(30)) as running:
-            await running.catch_up()
-    found = table_rows(tables, "sensor_readings")
-    assert [(r["event_id"], r["value"], r["sequence"], r["unit"]) for r in found] == [
-        ("s7", 1.5, 7, None),
-        ("v2.5", 2.5, None, None),
-    ]
-    assert {r["event_time"] for r in found} == {TODAY_MS}
 
 
 def test_missing_or_different_table_is_rejected(tables: CassandraSettings) -> None:
@@ -388,7 +339,9 @@ def test_missing_or_different_table_is_rejected(tables: CassandraSettings) -> No
     try:
         with pytest.raises(SinkError, match=r"has no table sensor_second; it has .*sensor_minute"):
             prepare_insert(session, tables.keyspace, Table("sensor_second", ("sensor_id",)))
-        with pytest.raises(SinkError, match=r"primary key \(\(sensor_id, metric, day\), window_start\), declared is"):
+        with pytest.raises(
+            SinkError, match=r"primary key \(\(sensor_id, metric, day\), window_start, .*\), declared is"
+        ):
             prepare_insert(session, tables.keyspace, Table("sensor_minute", ("sensor_id",)))
         session.execute(
             f"CREATE TABLE {tables.keyspace}.loose (k text, day date, window_start timestamp, top list<text>, "
@@ -401,41 +354,32 @@ def test_missing_or_different_table_is_rejected(tables: CassandraSettings) -> No
         session.cluster.shutdown()
 
 
-def test_table_with_other_columns_is_rejected_at_start(kafka: KafkaSettings, tables: CassandraSettings) -> None:
-    with connected(tables, "write", keyspace=tables.keyspace) as session:
-        session.execute("ALTER TABLE network_minute ADD median double", timeout=60)
-        session.execute("ALTER TABLE hashtag_minute DROP distinct", timeout=60)
-    for pipeline, message in (
-        (NETWORK_MINUTE, r"network_minute has a column median that its rows lack"),
-        (HASHTAG_MINUTE, r"rows of fluvial.hashtag_minute have distinct, which table .*hashtag_minute lacks"),
-    ):
-        topic = pipeline.result_topic
-        session = connect(tables, "write")
-        try:
-            with pytest.raises(SinkError, match=message):
-                Sink(
-                    kafka,
-                    SinkSettings(),
-                    tables,
-                    session,
-                    [SinkTopic(topic, result_target(pipeline.table), decoder(topic), write_dead_letters)],
-                )
-        finally:
-            close(session)
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ("ADD median double", r"sensor_minute has a column median that its rows lack"),
+        ("DROP p99", r"rows of fluvial.sensor_minute have p99, which table .*sensor_minute lacks"),
+    ],
+)
+def test_table_with_other_columns_is_rejected_at_start(kafka, cassandra, change, message) -> None:
+    with shipped_tables(cassandra) as tables, connected(tables, "write", keyspace=tables.keyspace) as session:
+        session.execute(f"ALTER TABLE sensor_minute {change}", timeout=60)
+        topics = [SinkTopic(MINUTES, MINUTE_TARGET, decoder(MINUTES), write_dead_letters)]
+        with pytest.raises(SinkError, match=message):
+            Sink(kafka, SinkSettings(), tables, session, topics)
 
 
 async def test_second_sink_takes_partitions_without_losing_rows(
     kafka: KafkaSettings, tables: CassandraSettings
 ) -> None:
     rows: list[Row] = [(f"s{i % 500}", TODAY_MS - i // 500 * MINUTE_MS, float(i), 0, i) for i in range(20_000)]
-    target = result_target(SENSOR_MINUTE.table)
     with fresh_topic(kafka, 2) as topic:
-        async with running_sink(kafka, tables, topic, MINUTES, target, partitions=2) as first:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET, partitions=2) as first:
             for partition in (0, 1):
                 publish(kafka, topic, encoded(MINUTES, minute_columns(rows[partition:10_000:2])), partition)
             await eventually(lambda: first.sink.writer.counts.rows > 0)
             group = first.group
-            async with running_sink(kafka, tables, topic, MINUTES, target, partitions=2, group=group) as second:
+            async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET, partitions=2, group=group) as second:
                 await eventually(lambda: len(first.sink.app.consumer.assignment()) == 1)
                 for partition in (0, 1):
                     publish(kafka, topic, encoded(MINUTES, minute_columns(rows[10_000 + partition :: 2])), partition)
@@ -449,13 +393,12 @@ async def test_column_added_at_runtime_does_not_affect_the_sink(
 ) -> None:
     # Include a row that Cassandra rejects, because the sink prepares the statement again to find the cause.
     monkeypatch.setattr("fluvial.sinks.app.writable_rows", lambda columns, _: columns["sensor_id"].length >= 0)
-    target = result_target(SENSOR_MINUTE.table)
     with (
         fresh_topic(kafka) as topic,
         fresh_dead_letters(kafka, topic) as dead,
         connected(tables, "write", keyspace=tables.keyspace) as session,
     ):
-        async with running_sink(kafka, tables, topic, MINUTES, target) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             rows: list[Row] = [("a", TODAY_MS, 1.0, 0, 1), ("x" * 70_000, TODAY_MS, 1.0, 0, 1)]
             publish(kafka, topic, encoded(MINUTES, minute_columns(rows)))
             await running.catch_up()

@@ -31,7 +31,7 @@ def spans_of(exporter: InMemorySpanExporter) -> dict[str, list[ReadableSpan]]:
 
 
 async def send(d: Deployment, traces: Tracer) -> None:
-    """Send five minutes of one sensor through the ingest service. The last events close the first windows."""
+    """Send five minutes of one sensor through the ingest service."""
     events = [
         {"sensor_id": "s0", "metric": "m", "site": "", "event_time": BASE + i * MINUTE // 2, "value": 1.0 * i}
         for i in range(10)
@@ -47,14 +47,14 @@ async def send(d: Deployment, traces: Tracer) -> None:
             )  # fmt: skip
             grant = Grant("test")
             response = await service.submit(
-                d.minute.source, grant, len(events), lambda intake, now_ms, prefix: intake.from_objects(events, now_ms)
+                d.topic, grant, len(events), lambda intake, now_ms, prefix: intake.from_objects(events, now_ms)
             )
     assert response.accepted == len(events), response
 
 
 async def run_worker_and_sink(d: Deployment, traces: Tracer, exporter: InMemorySpanExporter) -> None:
     async def written() -> None:
-        while f"INSERT {d.minute.table.name}" not in spans_of(exporter):  # noqa: ASYNC110 — the exporter has no event for this
+        while f"INSERT {d.minute.name}" not in spans_of(exporter):  # noqa: ASYNC110 — the exporter has no event for this
             await asyncio.sleep(0.05)
 
     with Registry(d.settings.registry) as registry:
@@ -76,10 +76,10 @@ def test_trace_of_a_batch_from_gateway_to_cassandra(cluster_settings: Settings, 
         asyncio.run(run_worker_and_sink(d, traces, exporter))
     traces.close()
     found = spans_of(exporter)
-    topic, results = d.minute.source, d.minute.result_topic
+    topic, results = d.topic, d.minute.result_topic
     [sent] = found[f"send {topic}"]
     [processed] = found[f"process {topic}"]
-    inserted = found[f"INSERT {d.minute.table.name}"][0]
+    inserted = found[f"INSERT {d.minute.name}"][0]
     assert sent.context is not None
     assert processed.context is not None
     assert inserted.parent is not None

@@ -71,7 +71,6 @@ def test_receivers_learn_each_change_once(cluster_settings, tmp_path):
         history = [("added", "firing"), ("dropped", "resolved"), ("filled", "resolved"), *steady]
         assert list_alerts(views, "low") == history
         assert "records in Kafka" not in views.commands.run("erase", "--key", "tank=erased", "--dry-run").out
-        assert "low: a view" in views.commands.run("alerts", "check").out
         with served_api(views.settings) as api:
             span = {"from": now.isoformat(), "to": (now + timedelta(hours=1)).isoformat()}
             alerts = httpx.get(f"{api}/v1/alerts", params=span, timeout=60).json()["alerts"]

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fluvial import Fluvial
-from fluvial.deployment.monitoring.pipeline import PipelineObserver
+from fluvial.deployment.monitoring.observer import DeploymentObserver
 from fluvial.stream_apps.plan.views.database import open_database
 from support.metrics_port import free_port, scrape, undocumented_metrics
 from support.settings import configured
@@ -109,20 +109,20 @@ def test_commands_work_with_only_views(cluster_settings, tmp_path):
         assert "0 errors" in run("doctor").out
         assert "0 created" in run("init").out
         assert "fluvial.total" in run("status", "--all", code=None).out
-        with closing(PipelineObserver(views.settings, views.catalog)) as observer:
+        with closing(DeploymentObserver(views.settings, views.catalog)) as observer:
             ledger = until(lambda: observer.observe().ledger, 60)
-        assert {(line.pipeline, line.adds_up) for line in ledger} == {("total", True), ("small", True)}
+        assert {(line.name, line.adds_up) for line in ledger} == {("total", True), ("small", True)}
 
 
 @pytest.mark.trial
-def test_live_views_survive_a_kill_beside_pipelines(cluster_settings, tmp_path):
+def test_live_views_survive_a_kill(cluster_settings, tmp_path):
     sql = """CREATE MATERIALIZED VIEW heating AS SELECT heated, median(celsius) AS typical FROM rooms GROUP BY ALL;"""
     readings = [
         {"room": f"room{n % 3}", "event_time": NOON + timedelta(seconds=n), "celsius": n / 2, "heated": n % 2 == 0}
         for n in range(40)
     ]
 
-    async def count_in_pipeline() -> list[dict]:
+    async def count_by_minute() -> list[dict]:
         static = configured(views.settings, worker={"instance_id": "only"}, sink={"instance_id": "only"})
         async with Fluvial(settings=static) as app:
             await app.catch_up()
@@ -144,7 +144,7 @@ def test_live_views_survive_a_kill_beside_pipelines(cluster_settings, tmp_path):
                 assert metrics.value("fluvial_view_cache_bytes", view="heating") > 0
                 assert metrics.value("fluvial_view_failures_total") == 0
                 assert not undocumented_metrics(one for one in metrics.samples if "_view_" in one.name)
-        assert asyncio.run(count_in_pipeline()) == [{"n": 40}]
+        assert asyncio.run(count_by_minute()) == [{"n": 40}]
 
 
 SAVED = """

@@ -20,6 +20,7 @@ from fluvial.stream_apps.worker.app import Worker
 from fluvial.stream_apps.worker.batches.path import BatchPath
 from fluvial.stream_apps.worker.stage import PartitionStage
 from support.deployment import Deployment, isolated_pipeline, reading
+from support.messages import read_to_end
 from support.transport import change_topic_setting, committed, eventually, running
 
 pytestmark = [
@@ -39,6 +40,13 @@ def small_fetches(isolated: Deployment, registry: Registry) -> Worker:
     return worker
 
 
+def count_events(isolated: Deployment) -> int:
+    """Return how many records before the committed offset are events, and not marks."""
+    kafka = isolated.settings.kafka
+    [end] = committed(kafka, isolated.settings.worker.group, isolated.topic)
+    return sum(one.offset() < end and one.value() is not None for one in read_to_end(kafka, isolated.topic, 1))
+
+
 async def test_successor_of_a_stopped_worker_reads_nothing_again(
     kafka: KafkaSettings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -51,7 +59,6 @@ async def test_successor_of_a_stopped_worker_reads_nothing_again(
 
     monkeypatch.setattr(BatchPath, "_run_stage", noted)
     with isolated_pipeline(kafka, tmp_path) as isolated, Registry(isolated.settings.registry) as registry:
-        group = isolated.settings.worker.group
 
         async def publish(begin: int, end: int) -> None:
             async with Publisher(kafka) as publisher:
@@ -70,12 +77,12 @@ async def test_successor_of_a_stopped_worker_reads_nothing_again(
         stopped_at = len(handled)
         await publish(RECORDS - CHUNK, RECORDS)  # the first worker may have been quick enough for all others
         await joining
-        await eventually(lambda: committed(kafka, group, isolated.topic) == [RECORDS])
+        await eventually(lambda: count_events(isolated) == RECORDS)
         await successor.app.stop()
         (line,) = await asyncio.to_thread(read_ledger, isolated.settings, isolated.catalog)
     assert 0 < stopped_at < len(handled)
     assert [(a, b) for a, b in pairwise(handled) if a[1] != b[0]] == [], "read again, or skipped"
-    assert (line.records, line.aggregated, line.skipped) == (RECORDS, RECORDS, 0)
+    assert (line.records - line.marks, line.aggregated, line.skipped) == (RECORDS, RECORDS, 0)
 
 
 @pytest.mark.extended
@@ -90,9 +97,9 @@ async def test_worker_that_waits_for_the_registry_can_be_stopped(kafka: KafkaSet
             await eventually(lambda: worker.app.is_waiting, 60)
         isolated.registry.fail_with = None
         async with running(build_worker(isolated.settings, isolated.catalog, registry).app):
-            await eventually(lambda: committed(kafka, isolated.settings.worker.group, isolated.topic) == [20], 60)
+            await eventually(lambda: count_events(isolated) == 20, 60)
         (line,) = await asyncio.to_thread(read_ledger, isolated.settings, isolated.catalog)
-    assert (line.records, line.aggregated) == (20, 20)
+    assert (line.records - line.marks, line.aggregated) == (20, 20)
 
 
 @pytest.mark.extended
@@ -116,10 +123,10 @@ async def test_worker_continues_if_kafka_rejects_its_checkpoints(
                     ProducerRecord(b"s", reading("s", START + 1000 * i, 1.0, i)) for i in range(count - 20, count)
                 ]
                 await asyncio.to_thread(isolated.publish, records)
-                await eventually(lambda end=count: committed(kafka, group, isolated.topic) == [end])  # type: ignore[misc]
+                await eventually(lambda end=count: count_events(isolated) == end)
                 await eventually(lambda: "cannot write a checkpoint" in caplog.text)
             await asyncio.to_thread(limit_checkpoints, 1_000_000)
             # The broker's log takes a setting a moment after the broker reports it, and a stopping worker tries only once.
             await eventually(lambda: bool(read_ledger(isolated.settings, isolated.catalog)))
         (line,) = await asyncio.to_thread(read_ledger, isolated.settings, isolated.catalog)
-    assert (line.records, line.aggregated) == (40, 40)
+    assert (line.records - line.marks, line.aggregated) == (40, 40)

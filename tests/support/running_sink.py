@@ -80,7 +80,8 @@ def minute_columns(rows: Sequence[Row]) -> dict[str, Column]:
     }
     [view] = CATALOG.views
     cells = compute_cells(view.layout, pa.table(values), np.zeros(len(rows), np.int64), 0)
-    return dict(cells_to_records(view, cells, np.array(generation), np.array(offset)).columns)
+    fields = cells_to_records(view, cells, np.array(generation), np.array(offset)).columns
+    return {**fields, "sensor_id": spans_from_strings(list(sensor))}  # a worker would shorten a key that is too long
 
 
 def encoded(topic: str, columns: Mapping[str, Column]) -> list[bytes]:

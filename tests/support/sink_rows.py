@@ -2,10 +2,14 @@
 
 import struct
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from fluvial.base.formats.columnar.columns import doubles, longs, spans_from_strings
 from fluvial.base.formats.columnar.records import Column
-from fluvial.sinks.rows import InsertPlan, RowBatches
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.sinks.rows import InsertPlan, RowBatches, RowTimestamps
+from fluvial.sinks.tables import Columns, result_target
+from fluvial.stream_apps.declare.tables import Table
 
 SMALL = InsertPlan(
     "tests",
@@ -42,6 +46,12 @@ def columns_of(rows: Sequence[Row]) -> dict[str, Column]:
         "generation": longs(list(generation)),
         "source_offset": longs(list(offset)),
     }
+
+
+def expiring_rows(rows: Sequence[Row], retention_days: int) -> tuple[Columns, RowTimestamps]:
+    """Return all columns of `SMALL`, and stamps with which the rows expire so long after the ends of their windows."""
+    columns, stamps = result_target(Table("small", ("sensor_id",), "day")).rows(columns_of(rows))
+    return columns, replace(stamps, expires_ms=columns["window_end"].values + retention_days * DAY_MS)
 
 
 def read_batches(batches: RowBatches) -> Iterator[list[list[bytes | None]]]:

@@ -10,7 +10,7 @@ from fluvial.settings import merge_settings
 LISTS = {
     "kafka.brokers": ["a:9092", "b:9092"],
     "kafka.oauth_extensions": ["logicalCluster=a", "identityPoolId=b"],
-    "kafka.topic_partitions": ["readings=8", "*.late=1"],
+    "kafka.topic_partitions": ["readings=8", "*.dead-letter=1"],
     "registry.url": ["http://a:8081", "http://b:8081"],
     "cassandra.contact_points": ["a", "b"],
     "worker.pipelines": ["readings", "totals"],
@@ -36,3 +36,11 @@ def test_an_array_means_the_same_as_a_text_with_commas(name, tmp_path):
 def test_other_arrays_are_refused_by_name(line, tmp_path):
     with pytest.raises(SettingsError, match=rf"setting '{line.split()[0]}' in .*fluvial.toml"):
         read_toml(tmp_path, line)
+
+
+@pytest.mark.parametrize(
+    "name", ["worker.repair", "worker.silence_seconds", "sink.raw_readings", "sink.retention_days"]
+)
+def test_a_removed_setting_is_refused_by_name(name, tmp_path):
+    with pytest.raises(SettingsError, match=rf"unknown setting '{name}' in .*fluvial.toml"):
+        read_toml(tmp_path, f"{name} = 1")

@@ -252,6 +252,6 @@ class CassandraSettings(ServerSection):
     )
     results_archive: str | None = Field(
         None,
-        description="directory or URL where `fluvial archive --results` keeps the rows of views; `fluvial query` names it when rows "
+        description="directory or URL where `fluvial archive --results` keeps the rows; `fluvial query` names it when rows "
         "have expired, and SQL has them as the tables archived_…",
     )

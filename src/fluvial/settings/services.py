@@ -65,9 +65,6 @@ class WorkerSettings(Section):
         "apart from delays by overload",
     )
     web_port: int | None = Field(None, description="port of Faust's web server; unset: off")
-    tick_seconds: float = Field(
-        1.0, gt=0, description="interval of ticks, which advance the watermarks of idle partitions"
-    )
     view_cache_dir: str = Field(
         "",
         description="directory in which the files of tables and views are cached, also across restarts; empty: a temporary one",

@@ -20,8 +20,7 @@ from fluvial.base.results.layout import ViewLayout
 from fluvial.base.results.rows import cells_to_fields, fields_to_cells, run_query
 from fluvial.base.transport.deletions import is_deletion
 from fluvial.stream_apps.plan.views.results import view_schema
-from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
-from fluvial.stream_apps.worker.operators.protocol import TopicColumns
+from fluvial.stream_apps.views.messages.result_records import TopicColumns, ViewChanges, changes_to_records
 
 # The MD5 of the primary key in Avro.
 KEY_DIGEST = "fluvial_key_digest"

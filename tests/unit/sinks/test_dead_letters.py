@@ -16,12 +16,10 @@ from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.base.transport.registry import Registry
 from fluvial.errors import DeadLetterLimitError
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.services.sink import DeadLetterWriter, build_sink
 from fluvial.settings import Settings
-from fluvial.stream_apps.plan.graph import Catalog
+from support.running_sink import CATALOG
 
-CATALOG = Catalog((DECLARATION,))
 SCHEMA = load_schema("fluvial.DeadLetter")
 
 
@@ -72,7 +70,7 @@ def test_sink_reports_a_cassandra_that_is_still_starting(monkeypatch: pytest.Mon
         raise OperationTimedOut
 
     monkeypatch.setattr("fluvial.services.sink.read_deployment", lambda _: DeploymentRecord())
-    monkeypatch.setattr("fluvial.services.sink.read_erased_rows", lambda *_: ({}, {}))
+    monkeypatch.setattr("fluvial.services.sink.read_erased", lambda *_: {})
     monkeypatch.setattr("fluvial.services.sink.read_outdated", lambda *_: OffsetBitmaps())
     monkeypatch.setattr("fluvial.services.sink.connect", lambda *_: "a session")
     monkeypatch.setattr("fluvial.services.sink.close", closed.append)

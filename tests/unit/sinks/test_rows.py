@@ -12,7 +12,7 @@ from cassandra.policies import DCAwareRoundRobinPolicy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.base.formats.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.base.formats.columnar.columns import longs, spans_from_strings
 from fluvial.base.formats.columnar.records import Column, Doubles
 from fluvial.errors import SinkError
 from fluvial.sinks.row_kernels import SHARED_BYTES, SHARED_PARTITIONS
@@ -26,13 +26,11 @@ from fluvial.sinks.rows import (
     time_buckets,
     writable_rows,
 )
-from fluvial.sinks.tables import event_ids, replica_owner, result_target
-from fluvial.stream_apps.declare.tables import Table
-from support.sink_rows import MINUTE_MS, SMALL, Row, columns_of, read_batches
+from fluvial.sinks.tables import replica_owner
+from support.sink_rows import MINUTE_MS, SMALL, Row, columns_of, expiring_rows, read_batches
 
 DAY_MS = 86_400_000
 NOW_MS = 1_760_000_000_000
-TABLE = Table("small", ("sensor_id",), "day", retention_days=90)
 
 rows_strategy = st.lists(
     st.tuples(
@@ -47,7 +45,7 @@ rows_strategy = st.lists(
 
 
 def batches_of(rows: list[Row], *, most: int = 100, now_ms: int = NOW_MS, **owner) -> RowBatches:
-    columns, stamps = result_target(TABLE).rows(columns_of(rows))
+    columns, stamps = expiring_rows(rows, 90)
     return row_batches(SMALL, columns, np.arange(len(rows)), stamps, now_ms=now_ms, rows_per_batch=most, **owner)
 
 
@@ -110,7 +108,7 @@ def test_rows_of_a_partition_keep_their_order_and_are_split_into_batches() -> No
 
 def test_batches_of_long_rows_stay_below_cassandras_limit() -> None:
     plan = replace(SMALL, columns=(*SMALL.columns, ("note", "text")))
-    columns, stamps = result_target(TABLE).rows(columns_of([("a", NOW_MS, 1.0, 0, i) for i in range(40)]))
+    columns, stamps = expiring_rows([("a", NOW_MS, 1.0, 0, i) for i in range(40)], 90)
     times = longs([NOW_MS - NOW_MS % DAY_MS + i for i in range(40)])
     columns = {**columns, "window_start": times, "note": spans_from_strings(["x" * 100_000] * 40)}
     made = row_batches(plan, columns, np.arange(40), stamps, now_ms=NOW_MS, rows_per_batch=100)
@@ -136,7 +134,7 @@ def test_partitions_with_different_replicas_do_not_share_a_batch() -> None:
 def test_only_results_with_nulls_delete_their_earlier_versions() -> None:
     """An alert that is raised again under a higher generation must not keep the time at which it was resolved before."""
     plan = replace(SMALL, delete=replace(SMALL, query_id=b"delete", columns=SMALL.columns[:3], expires=False))
-    columns, stamps = result_target(TABLE).rows(columns_of([("a", NOW_MS, 1.0, 0, 7), ("b", NOW_MS, 1.0, 0, 9)]))
+    columns, stamps = expiring_rows([("a", NOW_MS, 1.0, 0, 7), ("b", NOW_MS, 1.0, 0, 9)], 90)
     columns = {**columns, "mean": Doubles(np.zeros(2), np.array([True, False]))}
     results = row_batches(plan, columns, np.arange(2), stamps, now_ms=NOW_MS, rows_per_batch=2)
     assert [results.count_statements(row, 1) for row in range(2)] == [1, 2]
@@ -161,12 +159,12 @@ def test_expired_rows_are_skipped_and_counted() -> None:
 
 
 def test_table_without_retention_has_no_expiry() -> None:
-    assert result_timestamps(columns_of([("a", 0, 1.0, 3, 7)]), 0).expires_ms is None
+    assert result_timestamps(columns_of([("a", 0, 1.0, 3, 7)])).expires_ms is None
 
 
 @given(st.integers(0, 2**19 - 1), st.integers(0, 2**44 - 1), st.integers(0, 2**19 - 1), st.integers(0, 2**44 - 1))
 def test_higher_generation_wins_and_then_the_higher_offset(g: int, o: int, g2: int, o2: int) -> None:
-    first, second = result_timestamps(columns_of([("a", 0, 1.0, g, o), ("a", 0, 1.0, g2, o2)]), 0).written.tolist()
+    first, second = result_timestamps(columns_of([("a", 0, 1.0, g, o), ("a", 0, 1.0, g2, o2)])).written.tolist()
     assert (first < second) == ((g, o) < (g2, o2))
     assert first >= 0
 
@@ -212,20 +210,11 @@ def test_too_long_partition_key_is_rejected() -> None:
 
 @pytest.mark.parametrize("time_ms", [-(2**63), -(9 * 10**15) - 1, 9 * 10**15 + 1, 2**63 - 1 - MINUTE_MS])
 def test_row_with_a_time_out_of_range_is_rejected(time_ms: int) -> None:
-    target = result_target(Table("small", ("sensor_id",), "day", retention_days=1))
-    columns, stamps = target.rows(columns_of([("a", NOW_MS, 1.0, 0, 1), ("b", time_ms, 1.0, 0, 2)]))
+    columns, stamps = expiring_rows([("a", NOW_MS, 1.0, 0, 1), ("b", time_ms, 1.0, 0, 2)], 1)
     good = writable_rows(columns, SMALL)
     assert good.tolist() == [True, False]
     made = row_batches(SMALL, columns, np.flatnonzero(good), stamps, now_ms=NOW_MS, rows_per_batch=10)
     assert made.source.tolist() == [0]
-
-
-def test_readings_are_identified_by_sequence_or_value() -> None:
-    sequence = longs([7, 0, 0, -1], np.array([True, False, False, True]))
-    value = longs([0, 0, 0, 0]).values.astype(float)
-    value[1], value[2] = 21.5, -0.0
-    ids = event_ids(sequence, doubles(value))
-    assert [ids.bytes_at(i) for i in range(4)] == [b"s7", b"v21.5", b"v0.0", b"s-1"]
 
 
 def test_day_column_is_the_bucket_of_the_window_start() -> None:
@@ -235,7 +224,7 @@ def test_day_column_is_the_bucket_of_the_window_start() -> None:
 
 
 def test_missing_column_is_named() -> None:
-    columns, stamps = result_target(TABLE).rows(columns_of([("a", NOW_MS, 1.0, 0, 1)]))
+    columns, stamps = expiring_rows([("a", NOW_MS, 1.0, 0, 1)], 90)
     with pytest.raises(SinkError, match=r"table tests.small has a column mean that its rows lack"):
         row_batches(
             SMALL,

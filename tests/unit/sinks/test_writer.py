@@ -16,10 +16,8 @@ from fluvial.errors import SinkError
 from fluvial.sinks.encoded_batches import EncodedBatch, EncodedBatchProtocol
 from fluvial.sinks.flow_control import Backoff, CircuitBreaker
 from fluvial.sinks.rows import RowBatches, row_batches
-from fluvial.sinks.tables import result_target
-from fluvial.sinks.writer import YIELDING_SECONDS, CassandraWriter, Urgency
-from fluvial.stream_apps.declare.tables import Table
-from support.sink_rows import SMALL, columns_of
+from fluvial.sinks.writer import CassandraWriter
+from support.sink_rows import SMALL, expiring_rows
 
 AT_ONCE = Backoff(0.001, 0.002)
 NOW_MS = 1_760_000_000_000
@@ -87,7 +85,7 @@ class ScriptedSession:
 def batches(partitions: int = 1) -> RowBatches:
     """Return one batch for each partition, which has too many rows to share one."""
     rows = [(f"sensor-{p}", NOW_MS + 60_000 * i, 1.0, 0, i) for p in range(partitions) for i in range(60)]
-    columns, stamps = result_target(Table("small", ("sensor_id",), "day", retention_days=1)).rows(columns_of(rows))
+    columns, stamps = expiring_rows(rows, 1)
     plan = replace(SMALL, statement=Prepared())
     made = row_batches(plan, columns, np.arange(len(rows)), stamps, now_ms=NOW_MS, rows_per_batch=100)
     assert len(made) == partitions
@@ -116,54 +114,6 @@ async def test_batch_is_sent_with_its_routing_key_and_a_timeout() -> None:
     assert b"".join(body for _, body, _ in session.sent) == bytes(made.body)
     assert (writer.counts.rows, writer.counts.batches, writer.counts.in_flight) == (180, 3, 0)
     assert session.client_protocol_handler is EncodedBatchProtocol
-
-
-async def test_final_rows_overtake_early_ones_which_still_advance() -> None:
-    session = ScriptedSession()
-    writer, early, final = writer_on(session, max_in_flight=16), batches(200), batches(200)
-    final = replace(final, routing=[b"final"] * len(final))
-
-    await asyncio.gather(writer.try_write(early, Urgency.EARLY), writer.try_write(final))
-
-    is_final = [key == b"final" for key, _, _ in session.sent]
-    last_final = max(number for number, final in enumerate(is_final) if final)
-    assert 16 < is_final[:last_final].count(False) < 50
-    assert writer.counts.rows == 2 * early.rows
-
-
-async def test_early_rows_keep_yielding_for_a_moment_after_final_rows_have_waited() -> None:
-    now = [0.0]
-    writer = writer_on(ScriptedSession(), max_in_flight=16, clock=lambda: now[0])
-    await writer.write(batches(200))
-
-    async def first_burst() -> int:
-        writing = asyncio.create_task(writer.try_write(batches(40), Urgency.EARLY))
-        await asyncio.sleep(0)
-        in_flight = writer.counts.in_flight
-        await writing
-        return in_flight
-
-    assert await first_burst() == 1
-    now[0] += YIELDING_SECONDS
-    assert await first_burst() == 16
-
-
-@pytest.mark.parametrize(("write_seconds", "in_flight"), [((0.01, 0.2), 1), ((0.2, 0.2), 16)], ids=["busy", "distant"])
-async def test_early_rows_yield_after_final_rows_have_waited_inside_cassandra(
-    write_seconds: tuple[float, ...], in_flight: int
-) -> None:
-    now = [0.0]
-    writer = writer_on(ScriptedSession(), max_in_flight=16, clock=lambda: now[0])
-    for seconds in write_seconds:
-        final = asyncio.create_task(writer.write(batches(2)))
-        await asyncio.sleep(0)
-        now[0] += seconds
-        await final
-
-    early = asyncio.create_task(writer.try_write(batches(40), Urgency.EARLY))
-    await asyncio.sleep(0)
-    assert writer.counts.in_flight == in_flight
-    await early
 
 
 async def test_temporary_failure_is_retried_with_the_same_bytes() -> None:
@@ -345,6 +295,6 @@ async def test_writer_without_writes_does_not_report_an_outage() -> None:
 
 async def test_empty_write_returns_at_once() -> None:
     session = ScriptedSession()
-    columns, stamps = result_target(Table("small", ("sensor_id",), "day")).rows(columns_of([]))
+    columns, stamps = expiring_rows([], 1)
     await writer_on(session).write(row_batches(SMALL, columns, np.arange(0), stamps, now_ms=NOW_MS, rows_per_batch=100))
     assert session.sent == []

@@ -66,10 +66,10 @@ def _metric(
 
 
 # fmt: off
-ALL_SERVICES = "worker sink copier gateway feed replay api webhook"
+ALL_SERVICES = "worker sink copier gateway feed api webhook"
 GROUP_MEMBERS = "worker sink"
 # Services with metrics at `watch.port`; the others have their own addresses.
-MONITORED_SERVICES = "worker sink copier feed replay webhook"
+MONITORED_SERVICES = "worker sink copier feed webhook"
 
 BUILD = _metric("fluvial_build_info", "gauge", "", ALL_SERVICES, "Always 1; the labels contain the service and its version.", "service version")
 READY = _metric("fluvial_ready", "gauge", "", ALL_SERVICES, "1 while /readyz returns 200, else 0.", "service")
@@ -156,9 +156,6 @@ GATEWAY_SPARKPLUG_WAITING = _metric("fluvial_gateway_sparkplug_waiting", "gauge"
 FEED_POSTS = _metric("fluvial_feed_posts_total", "counter", "records", "feed", "Messages of a feed by outcome: post, edit, deletion, other, unreadable, rejected, repeated.", "feed outcome")
 FEED_BREAKS = _metric("fluvial_feed_breaks_total", "counter", "", "feed", "Interruptions by kind: reconnected (the connection was lost) and gaps (messages are missing between the stored cursor and the position at which the feed resumed).", "feed kind")
 
-REPLAY_DONE = _metric("fluvial_replay_done", "gauge", "records", "replay", "Progress of a step: records read from a partition, rows compared or written.", "step")
-REPLAY_GOAL = _metric("fluvial_replay_goal", "gauge", "records", "replay", "Total size of the step.", "step")
-
 FAILED_LOGINS = _metric("fluvial_failed_logins_total", "counter", "", "gateway api", "Requests with an API key or token that is wrong, expired or revoked.")
 API_REQUESTS = _metric("fluvial_api_requests_total", "counter", "", "api", "Requests; route is the pattern, never the path.", "route method status")
 API_SECONDS = _metric("fluvial_api_request_seconds", "histogram", "seconds", "api", "Time from receiving a request until its response is sent, without streams.", "route", FAST_SECONDS)
@@ -172,7 +169,7 @@ API_LIVE_ROWS = _metric("fluvial_api_live_rows_total", "counter", "rows", "api",
 API_LIVE_DROPPED = _metric("fluvial_api_live_dropped_total", "counter", "", "api", "Clients of /v1/live that were disconnected because they were too slow.")
 SERVER_UP = _metric("fluvial_server_up", "gauge", "", "api", "1 if the server responds (kafka, registry) or the driver considers all nodes up (cassandra), else 0.", "server")
 UNDER_REPLICATED = _metric("fluvial_under_replicated_partitions", "gauge", "partitions", "api", "Partitions with fewer in-sync replicas than replicas.", "topic")
-SIDE_TOPIC_RECORDS = _metric("fluvial_set_aside_records", "gauge", "records", "api", "Records in the topics of late events and dead letters; kind is late or dead-letter.", "topic kind")
+SIDE_TOPIC_RECORDS = _metric("fluvial_set_aside_records", "gauge", "records", "api", "Records in the topics of dead letters; kind is always dead-letter.", "topic kind")
 
 ALERTS = _metric("fluvial_alerts_total", "counter", "", "worker", "Alerts on data that were raised or resolved, by rule and by their new state: firing, resolved or suppressed.", "rule state")
 WEBHOOK_SENT = _metric("fluvial_webhook_deliveries_total", "counter", "", "webhook", "Webhook requests by outcome: delivered, retried, given_up.", "outcome")

@@ -1,13 +1,9 @@
-"""Progress of long operations: reported in steps, with rate and remaining time, and shown as metrics."""
+"""Progress of long operations: reported in steps, with rate and remaining time."""
 
 import math
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from fluvial.base.diagnostics.metrics import MetricFamily
+from collections.abc import Callable
+from dataclasses import dataclass
 
 REPORT_SECONDS = 0.25
 
@@ -89,27 +85,3 @@ def format_duration(seconds: float) -> str:
         return f"{seconds:.0f} s"
     minutes = round(seconds / 60)
     return f"{minutes} min" if minutes < 90 else f"{minutes // 60} h {minutes % 60} min"
-
-
-class ProgressMetrics:
-    """Forwards the reports of a long command, and keeps the progress of each subject as metrics."""
-
-    def __init__(self, report: ReportProgress) -> None:
-        self._report = report
-        self._steps: dict[tuple[str, ...], ProgressUpdate] = {}
-
-    def __call__(self, step: ProgressUpdate) -> None:
-        """Forward and record one report."""
-        if step.total:
-            self._steps[(step.subject,)] = step
-        elif (known := self._steps.get((step.subject,))) and step.is_finished:
-            self._steps[(step.subject,)] = replace(known, done=known.total)
-        self._report(step)
-
-    def collect(self) -> "Iterator[MetricFamily]":
-        """Yield the progress of every step."""
-        from fluvial.base.diagnostics import metrics  # queries do without its library
-
-        steps = dict(self._steps)
-        yield metrics.MetricFamily(metrics.REPLAY_DONE, {at: s.done for at, s in steps.items()})
-        yield metrics.MetricFamily(metrics.REPLAY_GOAL, {at: s.total for at, s in steps.items()})

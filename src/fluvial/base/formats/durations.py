@@ -56,10 +56,3 @@ def format_duration(duration_ms: int) -> str:
     """Return a duration in the greatest unit that divides it, such as ``90 min``."""
     unit, size = next(((unit, size) for unit, size in _UNITS if duration_ms and not duration_ms % size), ("ms", 1))
     return f"{duration_ms // size} {unit}"
-
-
-def format_timedelta(duration_ms: int) -> str:
-    """Return a duration as Python code, such as ``timedelta(minutes=90)``."""
-    number, unit = format_duration(duration_ms).split()
-    argument = {"d": "days", "h": "hours", "min": "minutes", "s": "seconds", "ms": "milliseconds"}[unit]
-    return f"timedelta({argument}={number})"

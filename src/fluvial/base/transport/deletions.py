@@ -5,8 +5,6 @@ have a meaning. Like a row, it has the write timestamp ``generation << 44 | sour
 up to that timestamp, whether they are written before or after it, and no later one.
 """
 
-from collections.abc import Iterable
-
 import numpy as np
 
 from fluvial.base.formats.columnar.records import Mask, RecordColumns
@@ -22,9 +20,3 @@ def is_deletion(records: RecordColumns) -> Mask:
     require_known_records(records, RESULT_RECORD)
     headers = header_values(records, DELETED_HEADER)
     return np.zeros(len(records), np.bool_) if headers is None else headers.length >= 0
-
-
-def blank_fields(result_fields: Iterable[str]) -> list[str]:
-    """Return the fields of a result schema that have no meaning in a deletion: the aggregates, ``duplicates`` and ``final``."""
-    names = list(result_fields)
-    return names[names.index("window_end") + 1 : names.index("generation")]

@@ -1,35 +1,28 @@
-"""The list of erased records, which Kafka still has: sinks, replays, archives, live rows and redrives ignore them.
+"""The list of erased records, which Kafka still has: sinks, rebuilds, archives, live rows and redrives ignore them.
 
-Kafka cannot delete single records, so `fluvial erase` stores their offsets in a compacted topic. Windows that are open at that
-time publish further rows, whose offsets are not known yet; `ErasedWindows` describes these. The outdated rows of views are
+Kafka cannot delete single records, so `fluvial erase` stores their offsets in a compacted topic. The outdated rows of views are
 too many for lists of offsets, and are stored as bitmaps. The list contains no ids.
 """
 
 import base64
 import hashlib
 import json
-import secrets
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 
 from fluvial.base.formats.columnar.records import (
     I64,
-    Column,
-    EventColumns,
-    Longs,
     Mask,
     RecordColumns,
-    Spans,
     take_records,
 )
 from fluvial.base.formats.versions import ERASURE_ENTRY, FORMAT_FIELD
-from fluvial.base.results.layout import EXACT
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.control import ControlTopic
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
@@ -46,28 +39,6 @@ NOTHING_ERASED: ErasedOffsets = {}
 _DELETIONS_FORMAT = 2
 # Every other entry has a partition and offsets, so that earlier releases can read the list.
 _NO_OFFSETS = np.zeros(0, np.int64)
-
-
-@dataclass(frozen=True, slots=True)
-class ErasedWindows:
-    """The rows of some ids in a result topic: those that start at or before ``until_ms``, up to a generation.
-
-    These are the rows that an erasure hides in the table. The ids, which are values of ``field``, are stored as salted hashes.
-    If ``part`` is "values", the field is an aggregate: the rows stay, and lose these values in all generations.
-    """
-
-    field: str
-    salt: str
-    hashes: frozenset[str]
-    until_ms: int
-    generation: int
-    part: Literal["windows", "values"] = "windows"
-
-    @classmethod
-    def of(cls, field: str, ids: Iterable[bytes], until_ms: int, generation: int) -> "ErasedWindows":
-        """Return the description of the rows of these ids."""
-        salt = secrets.token_hex(16)
-        return cls(field, salt, frozenset(hash_id(salt, value) for value in ids), until_ms, generation)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,29 +86,6 @@ class AnnouncedDeletion:
     events: int
     time_ms: int
     place: DeletionPlace | None = None
-
-
-def erased_rows(rows: EventColumns, windows: Sequence[ErasedWindows]) -> Mask:
-    """Return which rows of a result topic are erased. Only rows from before an erasure cost more than a comparison."""
-    is_erased = np.zeros(len(rows), np.bool_)
-    for erased in windows:
-        if erased.part == "values":
-            continue
-        if erased.field not in rows.columns or EXACT in rows.columns:
-            continue  # the pipeline has another key now, or a view has replaced it
-        is_old = rows.longs("window_start").values <= erased.until_ms
-        candidates = np.flatnonzero(rows.ok & is_old & (rows.longs("generation").values <= erased.generation))
-        ids = id_texts(rows.columns[erased.field], candidates)
-        erased_ids = {value for value in set(ids) if hash_id(erased.salt, value) in erased.hashes}
-        is_erased[candidates] |= np.array([value in erased_ids for value in ids], np.bool_)
-    return is_erased
-
-
-def id_texts(column: Column, rows: I64) -> list[bytes]:
-    """Return some values of a key column; integers as their decimal digits."""
-    if isinstance(column, Longs):
-        return [b"%d" % number for number in column.values[rows].tolist()]
-    return [text or b"" for text in column.take(rows).tolist()] if isinstance(column, Spans) else []
 
 
 def erased_list(kafka: KafkaSettings) -> ControlTopic[dict[str, Any]]:
@@ -190,32 +138,6 @@ def _is_marked(entry: Mapping[str, Any], view: str, generation: int) -> bool:
     return "views" in entry and generation <= entry["views"]["generations"].get(view, -1)
 
 
-def read_erased_rows(
-    kafka: KafkaSettings, topics: Iterable[str]
-) -> tuple[ErasedOffsets, Mapping[str, Sequence[ErasedWindows]]]:
-    """Return the same offsets, and the erased windows by result topic. Blocking.
-
-    Raises:
-        TransportError: Kafka does not answer.
-    """
-    entries = _read_entries(kafka, topics)
-    return _offsets_of(entries), _windows_of(entries)
-
-
-def _windows_of(entries: Iterable[Mapping[str, Any]]) -> Mapping[str, Sequence[ErasedWindows]]:
-    windows: dict[str, list[ErasedWindows]] = defaultdict(list)
-    for entry in entries:
-        for part in ("windows", "values"):
-            if stored := entry.get(part):
-                hashes = frozenset(stored["hashes"])
-                windows[entry["topic"]].append(
-                    ErasedWindows(
-                        stored["field"], stored["salt"], hashes, stored["until_ms"], entry["generation"], part
-                    )
-                )
-    return dict(windows)
-
-
 def read_outdated(kafka: KafkaSettings, topics: Iterable[str] | None = None) -> OffsetBitmaps:
     """Return the records of result topics that were erased because newer ones had replaced them. Blocking.
 
@@ -266,7 +188,6 @@ class ErasedRowFilter:
         self._list_ends: Mapping[PartitionId, int] = {}
         self._offsets = NOTHING_ERASED
         self._outdated = OffsetBitmaps()
-        self.windows: Sequence[ErasedWindows] = ()
 
     def refresh(self) -> None:
         """Read the list again if it has grown, which one request shows.
@@ -283,23 +204,21 @@ class ErasedRowFilter:
             entries = _read_entries(self._kafka, [self._topic])
             self._offsets = _offsets_of(entries)
             self._outdated = _outdated_of(entries)
-            self.windows = _windows_of(entries).get(self._topic, ())
         self._list_ends = ends
 
-    def find_erased(self, records: RecordColumns, rows: EventColumns) -> Mask:
-        """Return which of the decoded records were erased before the last `refresh`."""
+    def find_erased(self, records: RecordColumns) -> Mask:
+        """Return which records were erased before the last `refresh`."""
         is_listed = np.isin(records.offset, self._offsets.get((records.topic, records.partition), ()))
-        return is_listed | self._outdated.contains(records) | erased_rows(rows, self.windows)
+        return is_listed | self._outdated.contains(records)
 
 
 def store_erased(
     kafka: KafkaSettings,
     erased: ErasedOffsets,
     generation: int,
-    windows: Mapping[str, ErasedWindows] | None = None,
     views: MarkedViews | None = None,
 ) -> None:
-    """Add records, and windows by result topic, to the list. Blocking; returns when Kafka has stored it.
+    """Add records to the list. Blocking; returns when Kafka has stored it.
 
     ``generation`` is that of the workers.
 
@@ -307,9 +226,6 @@ def store_erased(
         TransportError: Kafka does not accept it.
     """
     entries: dict[str, dict[str, Any]] = {}
-    for topic, rows in (windows or {}).items():
-        stored = {"field": rows.field, "salt": rows.salt, "hashes": sorted(rows.hashes), "until_ms": rows.until_ms}
-        entries[f"{topic}#{rows.salt}"] = _entry(topic, 0, rows.generation, _NO_OFFSETS) | {rows.part: stored}
     marked = {"views": asdict(views)} if views else {}
     for (topic, partition), offsets in sorted(erased.items()):
         for at in range(0, len(offsets), OFFSETS_PER_RECORD):

@@ -59,7 +59,7 @@ def test_registry_contains_build_info_and_metrics() -> None:
 
 def test_distribution_counts_arrays_like_single_values() -> None:
     values = np.array([0.05, 0.1, 0.3, 7.0, 1e9, -1.0])
-    together, alone = metrics.ArrayHistogram(metrics.END_TO_END), metrics.ArrayHistogram(metrics.END_TO_END)
+    together, alone = metrics.ArrayHistogram(metrics.SINK_DELAY), metrics.ArrayHistogram(metrics.SINK_DELAY)
     together.observe_all(values)
     together.observe_all(np.zeros(0))
     for v in values.tolist():

@@ -35,7 +35,6 @@ from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.stores.sink_progress import read_sink_progress
 from fluvial.errors import FluvialError, UnknownFormatError
 from fluvial.operations.cluster import state as cluster_state
-from fluvial.pipelines.operators.alerts.corrections.messages import _read_messages
 from fluvial.producers.external import positions
 from fluvial.producers.feeds.connector import _decode_cursor
 from fluvial.producers.gateway.mqtt import SubscriptionFile
@@ -74,7 +73,7 @@ def process_mark():
 
 def receive_pack():
     records = columns_of("orders.fluvial-tasks.1", 0, [PlainRecord(7, 0, None, b"", [("fluvial-format", b"99")])], 8)
-    decode_and_validate(records, Mock(), Mock(is_routed=True), max_ahead_ms=0, upstream_partitions=0)
+    decode_and_validate(records, Mock(), Mock(is_routed=True), max_ahead_ms=0)
 
 
 def receive_bundle():
@@ -142,7 +141,6 @@ READERS = [
     ("key fingerprints", lambda: key_fingerprints._open_topic(KafkaSettings()).decode(NEWER)),
     ("mark", process_mark),
     ("pack", receive_pack),
-    ("alert correction", lambda: list(_read_messages(make_mark("fluvial-alert-correction", NEWER), np.arange(1), 0))),
     ("shuffle message", lambda: decode_message(bytes(32), Sender(1))),
     ("shuffle message", receive_bundle),
     ("result record", lambda: is_deletion(make_mark("fluvial-format", b"99"))),

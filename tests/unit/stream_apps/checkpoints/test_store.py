@@ -6,14 +6,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import Phase, assume, given, settings
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.errors import CheckpointError
-from fluvial.pipelines.declare.pipelines import Pipeline
-from fluvial.pipelines.declare.windows import Hopping, Session, Tumbling
-from fluvial.pipelines.engine.windows import Aggregation
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
@@ -25,11 +22,8 @@ from fluvial.stream_apps.checkpoints.format import (
     encode_manifest,
 )
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.reading import read_clocks
-from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, stored_field
+from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of
 from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore, StoredRecord
-from support.engine import batch_of, rows_of
-from support.logs import FIELDS, batchings, cut, logs, pipelines
 
 HERE = StateId("iot.readings", 0, 0)
 
@@ -103,80 +97,6 @@ def different(a: State, b: Mapping[str, Any]) -> list[str]:
     """Return the names of the arrays that differ in any bit."""
     one, other = ({n: (v.shape, v.dtype, v.tobytes()) for n, v in x.items()} for x in (arrays_of(a), b))
     return [n for n in one.keys() | other.keys() if one.get(n) != other.get(n)]
-
-
-def without_free_places(a: Aggregation) -> State:
-    """Return a copy of the state with unused places cleared, because their content is arbitrary."""
-    state = {name: array.copy() for name, array in arrays_of(a.state()).items()}
-    for taken, others in (("windows", []), ("sessions", []), ("events", ["event_inputs"])):
-        if f"windows.{taken}" in state:
-            free = state[f"windows.{taken}"][:, 0] < 0
-            for name in {f"windows.{name}" for name in (taken, *others)} & state.keys():
-                state[name][free] = 0
-    if "windows.sessions" in state:
-        # It only distinguishes a session from an earlier one at its place.
-        stored_field(state, "windows.sessions", "generation")[:] = 0
-    return dict(state)
-
-
-WINDOWS = st.one_of(
-    st.builds(Tumbling, st.sampled_from([1, 7, 10])),
-    st.builds(lambda hop, n: Hopping(hop * n, hop), st.sampled_from([1, 5]), st.integers(2, 4)),
-    st.builds(Session, st.sampled_from([1, 4, 10])),
-)
-
-
-def as_text(made: dict[str, Any]) -> list[str]:
-    """Return rows as texts, so that a NaN is equal to itself."""
-    return sorted(repr(row) for row in rows_of(made))
-
-
-def fresh(pipeline: Pipeline, upstream_partitions: int) -> Aggregation:
-    return Aggregation(pipeline, partition=0, upstream_partitions=upstream_partitions)
-
-
-@pytest.mark.extended
-@settings(phases=[Phase.reuse, Phase.generate])
-@given(st.data())
-def test_restored_state_continues_like_the_uninterrupted_one(data: st.DataObject) -> None:
-    log = data.draw(logs(pipelines(WINDOWS)))
-    good = [r for r in log.records if r.kind in ("event", "tick", "keyed_tick") and (r.kind != "event" or r.event)]
-    straight = fresh(log.pipeline, log.upstream_partitions)
-    restarted, topic = fresh(log.pipeline, log.upstream_partitions), Topic()
-    store = topic.store()
-    for records in cut(good, data.draw(batchings(len(good)))):
-        batch = batch_of(records, FIELDS)
-        made, again = straight.process(batch)[0], restarted.process(batch)[0]
-        assert as_text(made) == as_text(again)
-        what = data.draw(st.sampled_from(["nothing", "checkpoint", "restart"]))
-        if not records:  # the same offset as that of the previous one
-            continue
-        if what != "nothing":
-            topic.write(store, restarted.last_offset + 1, restarted.state())
-        if what == "restart":
-            store = topic.store()
-            found = store.load([HERE])[HERE]["components"]["p"]["arrays"]
-            restarted = fresh(log.pipeline, log.upstream_partitions)
-            restarted.restore(found)
-        # The order in which sessions with the same end are closed, and so the next free place, is not kept.
-        if log.pipeline.time == "key" or not isinstance(log.pipeline.window, Session):
-            assert different(without_free_places(straight), without_free_places(restarted)) == []
-
-
-def test_clocks_are_read_without_the_windows() -> None:
-    topic = Topic()
-    clocks = {
-        "windows.ki": np.arange(80, dtype=np.int64).reshape(10, 8), "windows.rhead": np.arange(3), "windows.st": np.arange(18),
-        "keys.arena": np.frombuffer(b"ab", np.uint8), "keys.at": np.arange(3), "record_keys.at": np.arange(2),
-    }  # fmt: skip
-    windows = np.random.default_rng(1).integers(0, 1 << 60, (5_000, 16))
-    topic.write(topic.store(), 7, clocks | {"windows.wi": windows})
-    # Reading the clocks does not depend on the windows, which can be damaged.
-    topic.change(max(topic.compacted(), key=lambda r: len(r.value or b"")).key, b"damaged")
-    offset, found = read_clocks(topic.read, [HERE], 1)[HERE]["p"]
-    assert offset == 1
-    assert same(clocks, found)
-    assert read_clocks(Topic().read, [HERE], 1) == {}
 
 
 @given(st.integers(0, 3000), st.sampled_from([np.int64, np.float64, np.uint8]), st.integers(1, 5), st.booleans())
@@ -303,20 +223,6 @@ def test_former_owner_cannot_damage_checkpoints() -> None:
         found = read_back(topic)
         assert found is not None
         assert same(table(9000, offset), found[1])
-
-
-@pytest.mark.parametrize(("former_next_offset", "due"), [(1, 0), (2, 29)], ids=["level", "an operator is ahead"])
-def test_former_owner_does_not_hide_finished_repairs(former_next_offset: int, due: int) -> None:
-    """A suspended worker wakes up, reads to the end of an idle partition and writes a checkpoint, before it is expelled."""
-    topic = Topic()
-    repaired, unrepaired = snapshot(table(10)), snapshot(table(10))
-    repaired["ledger"]["p"]["repaired"] = unrepaired["ledger"]["p"]["repair_due"] = 29
-    unrepaired["components"]["p"]["next_offset"] = former_next_offset
-    for written in (repaired, unrepaired):
-        asyncio.run(topic.store().write(topic, HERE, 10, written))
-
-    _, ledger = topic.store().ledgers([HERE])[HERE]
-    assert ledger["p"].get("repair_due", 0) == due
 
 
 def test_returning_owner_does_not_rely_on_deleted_chunks() -> None:

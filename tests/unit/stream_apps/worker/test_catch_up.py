@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 from faust.types import TP
 
-from fluvial import Count, Declaration, Pipeline, Tumbling
+from fluvial import Declaration
 from fluvial.base.transport.fetch import batch_of
 from fluvial.stream_apps.worker.isolation import catch_up
 from support.stages import Stages, fetch, tick
@@ -16,15 +16,6 @@ READINGS = "iot.readings"
 PLACE = TP(READINGS, 0)
 FETCHED_RECORDS = 10
 MAX_FETCHES = 100
-
-
-def declare_pipelines(*names):
-    return Declaration(
-        [
-            Pipeline(READINGS, key="sensor_id", window=Tumbling(60_000), aggregates={"n": Count()}, table=n)
-            for n in names
-        ]
-    )
 
 
 def declare_views(*names):
@@ -38,11 +29,11 @@ class BusyPartition:
 
     flow_active = True
 
-    def __init__(self, declare, arrivals):
+    def __init__(self, arrivals):
         self.log = [tick(0)] * 50
-        before = Stages(declare("live")).new(READINGS)
+        before = Stages(declare_views("live")).new(READINGS)
         before.process(fetch(before, self.log))
-        self.stage = Stages(declare("live", "added")).restart(before)
+        self.stage = Stages(declare_views("live", "added")).restart(before)
         self.arrivals = arrivals
         self.is_paused = False
         self.pauses = []
@@ -88,23 +79,22 @@ class BusyPartition:
         app = SimpleNamespace(
             consumer=self, failure=None, add_async_context=mock.AsyncMock(), fail_stop=mock.AsyncMock()
         )
-        reader = catch_up.CatchUpReader(mock.Mock(app=app, extensions=[]), self.process, mock.Mock())
+        reader = catch_up.CatchUpReader(mock.Mock(app=app), self.process, mock.Mock())
         with mock.patch.object(catch_up, "open_log_reader", return_value=self):
             await reader.start({PLACE: self.stage})
             await self.is_closed.wait()
             await reader.stop()
 
 
-@pytest.mark.parametrize("declare", [declare_pipelines, declare_views])
 @pytest.mark.parametrize("arrivals", [1, FETCHED_RECORDS - 1, FETCHED_RECORDS + 2])
-async def test_catching_up_needs_no_pause_in_the_traffic(declare, arrivals):
-    partition = BusyPartition(declare, arrivals)
+async def test_catching_up_needs_no_pause_in_the_traffic(arrivals):
+    partition = BusyPartition(arrivals)
     await partition.catch_up()
     assert not partition.stage.is_catching_up
     assert not partition.is_paused
 
 
 async def test_live_records_only_wait_for_the_last_batch_while_the_distance_shrinks():
-    partition = BusyPartition(declare_pipelines, arrivals=1)
+    partition = BusyPartition(arrivals=1)
     await partition.catch_up()
     assert partition.pauses == [False] * 6 + [True]

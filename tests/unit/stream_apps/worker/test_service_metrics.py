@@ -11,29 +11,25 @@ import pytest
 from faust.exceptions import ConsumerNotStarted
 from faust.types import TP
 
+from fluvial import Declaration
 from fluvial.base.diagnostics import metrics
-from fluvial.base.diagnostics.metrics import MetricFamily, ServiceCollector
-from fluvial.base.formats.columnar.records import Doubles, EventColumns, Longs, RecordColumns, Spans
+from fluvial.base.diagnostics.metrics import ServiceCollector
 from fluvial.base.transport.lag import GroupMetrics
 from fluvial.base.transport.lag import PartitionStatus as Position
-from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import KafkaSettings
-from fluvial.sinks.sink_metrics import NO_TIME, SinkMetrics, row_ages
+from fluvial.sinks.sink_metrics import SinkMetrics
 from fluvial.sinks.writer import WriterCounts
 from fluvial.stream_apps.worker.metrics import WorkerMetrics
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.stream_apps.worker.usage import PartitionUsage
 from support.metrics_port import undocumented_metrics
+from support.stages import Stages
 
 
 def values(readings: Any) -> dict[tuple[str, ...], Any]:
     found = list(readings)
     assert undocumented_metrics(s for f in ServiceCollector(lambda: found).collect() for s in f.samples) == set()
     return {(r.name.name, *labels): value for r in found for labels, value in r.samples.items()}
-
-
-def longs(*numbers: int) -> Longs:
-    return Longs(np.array(numbers, np.int64), np.ones(len(numbers), np.bool_))
 
 
 class Stage:
@@ -44,18 +40,14 @@ class Stage:
         return self.next_offset
 
     def __init__(self, partition: int = 0) -> None:
-        self.plan = SimpleNamespace(
-            topic="t", views=(), steps=[SimpleNamespace(owner="p", followers=[SimpleNamespace(rule_names=["hot"])])]
-        )
+        self.plan = SimpleNamespace(topic="t")
         self.partition = partition
-        self.newest_ms: int | None = None
         self.skipped = 0
         self.next_offset = 0
         self.gauges = list
         self.usage = PartitionUsage()
-        self.count_open_requests = int
         self.branches: list[Any] = []
-        self.outcomes = {"records": 0, "ticks": 0, "aggregated": 0, "duplicates": 0, "late": 0, "dead_lettered": 0}
+        self.outcomes = {"records": 0, "ticks": 0, "aggregated": 0, "duplicates": 0, "dead_lettered": 0}
 
     def ledger(self) -> dict[str, dict[str, int]]:
         return {"p": dict(self.outcomes)}
@@ -83,14 +75,12 @@ def test_worker_counts_outcomes_since_assignment() -> None:
     stage: Any = Stage()
     stage.handle(aggregated=1_000_000)  # by the previous owner, according to its checkpoint
     meter.assigned(stage)
-    stage.handle(aggregated=7, late=2, ticks=1)
-    meter.batch(stage, StageOutput(rows=[(SENSOR_MINUTE, {"final": longs(1, 0, 0)})], records=10), 0.02)
+    stage.handle(aggregated=7, ticks=3)
+    meter.batch(stage, StageOutput(records=10), 0.02)
     found = values(meter.collect())
     assert found["fluvial_worker_records_total", "t"] == 10
     assert found["fluvial_worker_events_total", "t", "p", "aggregated"] == 7
-    assert found["fluvial_worker_events_total", "t", "p", "late"] == 2
     assert found["fluvial_worker_events_total", "t", "p", "duplicate"] == 0
-    assert found["fluvial_worker_rows_total", "sensor_minute", "early"] == 2
     assert found["fluvial_ledger_difference", "t", "p"] == 0
 
 
@@ -103,8 +93,14 @@ def test_counters_start_at_zero_so_that_the_first_dead_letter_is_an_increase() -
     stage.handle(dead_lettered=1)
     meter.batch(stage, StageOutput(records=1), 0.01)
     assert before["fluvial_worker_events_total", "t", "p", "dead_lettered"] == 0
-    assert before["fluvial_alerts_total", "hot", "firing"] == 0
     assert values(meter.collect())["fluvial_worker_events_total", "t", "p", "dead_lettered"] == 1
+
+
+def test_alerts_start_at_zero_under_the_name_of_their_rule() -> None:
+    sql = "CREATE MATERIALIZED VIEW alert_hot WITH (alert = true, rule = 'hot') AS SELECT sensor_id FROM iot_readings"
+    meter, _ = worker_meter()
+    meter.assigned(Stages(Declaration.from_sql(sql)).new("iot.readings"))
+    assert values(meter.collect())["fluvial_alerts_total", "hot", "firing"] == 0
 
 
 def test_differences_of_two_partitions_do_not_cancel_each_other() -> None:
@@ -124,17 +120,6 @@ def test_batch_of_revoked_partition_is_not_counted() -> None:
     stage.handle(aggregated=7)
     meter.batch(stage, StageOutput(records=7), 0.01)
     assert values(meter.collect())["fluvial_worker_records_total", "t"] == 0
-
-
-def test_event_time_lag_is_that_of_the_slowest_partition() -> None:
-    meter, clock = worker_meter()
-    for partition, behind in ((0, 3), (1, 50), (2, None)):
-        stage: Any = Stage(partition)
-        stage.newest_ms = None if behind is None else int((clock.now - behind) * 1000)
-        meter.assigned(stage)
-    found = values(meter.collect())
-    assert found["fluvial_event_time_lag_seconds", "t"] == pytest.approx(50)
-    assert ("fluvial_watermark_seconds", "t", "2") not in found
 
 
 def test_checkpoint_age_starts_at_the_first_uncovered_batch() -> None:
@@ -161,56 +146,19 @@ def test_checkpoint_age_starts_at_the_first_uncovered_batch() -> None:
     assert found["fluvial_checkpoint_failures_total", "t"] == 1
 
 
-def records(n: int, timestamp: int) -> RecordColumns:
-    none = Spans(np.zeros(1, np.uint8), np.zeros(n, np.int64), np.zeros(n, np.int64))
-    stamps = np.full(n, timestamp)
-    return RecordColumns("r", 0, np.arange(n), stamps, none, none, np.zeros(n, np.int64), n)
-
-
-def test_end_to_end_latency_starts_at_the_end_of_final_windows() -> None:
-    columns = {"window_end": longs(100_000, 160_000, 220_000), "final": longs(1, 0, 1)}
-    events = EventColumns(columns, np.ones(3, np.bool_), ())
-    found = row_ages(records(3, 950_000), events, np.array([0, 1, 2]))
-    assert found.events.tolist() == [100_000, NO_TIME, 220_000]
-    readings = EventColumns(
-        {"event_time": longs(5, 6, 7), "value": Doubles(np.ones(3), np.ones(3, np.bool_))}, events.ok, ()
-    )
-    assert row_ages(records(3, 950_000), readings, np.array([1])).events.tolist() == [6]
-    writer: Any = SimpleNamespace(
-        counts=WriterCounts(rows=3, batches=1, limit=32),
-        paused_seconds=0.0, write_seconds=0, batch_rows=0,
-    )  # fmt: skip
-    meter = SinkMetrics(writer, ("r", "other"), wall=lambda: 1000.0)
-    assert {r.name.name: r for r in meter.collect()}[metrics.SINK_DEAD.name].samples == {("r",): 0, ("other",): 0}
-    meter.count_written("r", "table", 3, found)
-    meter.count_dead_letters("r", 1)
-    shown: dict[str, MetricFamily] = {r.name.name: r for r in meter.collect()}
-    end_to_end: Any = shown[metrics.END_TO_END.name].samples["table",]
-    buckets, total = end_to_end.cumulative()
-    assert total == pytest.approx(900 + 780)
-    assert dict(buckets)["600"] == 0
-    assert dict(buckets)["1800"] == 2
-    delay: Any = shown[metrics.SINK_DELAY.name].samples["table",]
-    assert delay.cumulative()[1] == pytest.approx(3 * 50)
-    assert shown[metrics.SINK_DEAD.name].samples == {("r",): 1, ("other",): 0}
-
-
 def test_rejected_rows_are_counted_without_latency() -> None:
-    columns = {"window_end": longs(100_000, 160_000), "final": longs(1, 1)}
-    found = row_ages(records(2, 950_000), EventColumns(columns, np.ones(2, np.bool_), ()), np.array([0, 1]))
     writer: Any = SimpleNamespace(
         counts=WriterCounts(rows=1, rejected=1), paused_seconds=0.0, write_seconds=0, batch_rows=0
     )
     catalogue: Any = SimpleNamespace(counts=WriterCounts(rejected=4))
-    meter = SinkMetrics(writer, ("r",), catalogue, wall=lambda: 1000.0)
-    meter.count_written("r", "table", 2, found.without([1]))
+    meter = SinkMetrics(writer, ("r", "other"), catalogue, wall=lambda: 1000.0)
+    meter.count_written("r", "table", 2, np.array([950_000]))
     meter.count_dead_letters("r", 1)
     shown = {r.name: r.samples for r in meter.collect()}
     assert shown[metrics.SINK_ROWS] == {(): 1}
     assert shown[metrics.SINK_NOT_WRITTEN] == {("expired",): 0, ("superseded",): 0, ("rejected",): 1}
     assert shown[metrics.SINK_SERIES_REJECTED] == {(): 4}
-    way: Any = shown[metrics.END_TO_END]["table",]
-    assert way.cumulative()[1] == pytest.approx(900)
+    assert shown[metrics.SINK_DEAD] == {("r",): 1, ("other",): 0}
     delay: Any = shown[metrics.SINK_DELAY]["table",]
     assert delay.cumulative()[1] == pytest.approx(50)
 

@@ -17,11 +17,6 @@ _KINDS: Mapping[str, FieldKind] = {
 }
 
 
-def readable_fields(schema: RecordSchema) -> list[str]:
-    """Return the names for which `field_type` raises no error."""
-    return [field["name"] for field in schema["fields"] if _is_readable(field)]
-
-
 def field_type(schema: RecordSchema, name: str, where: str) -> Any:
     """Return the Avro type of a field. A named type that an earlier field has defined is written out.
 
@@ -74,7 +69,7 @@ def copy_field(schema: RecordSchema, name: str, where: str) -> dict[str, Any]:
         if field["name"] == name:
             if not _is_readable(field):
                 raise SchemaError(
-                    f"{where}: a pipeline cannot read the column {name} of type {field[SQL_TYPE]}", hint="use a view"
+                    f"{where}: only views can read the column {name} of type {field[SQL_TYPE]}", hint="use a view"
                 )
             return {part: value for part, value in field.items() if part in {"name", "type", "default"}}
     names = ", ".join(field["name"] for field in schema["fields"] if "__" not in field["name"])

@@ -69,10 +69,10 @@ def list_digests(catalog):
     return {view.name: view.digests for view in catalog.views}
 
 
-def test_a_file_of_functions_does_not_bring_the_shipped_pipelines(load):
+def test_a_file_of_functions_does_not_bring_the_shipped_views(load):
     catalog = load()
     assert [function.name for function in catalog.functions] == ["sentiment", "shout"]
-    assert catalog.engine.pipelines == ()
+    assert "sensor_minute" not in catalog.results
 
 
 @pytest.mark.extended

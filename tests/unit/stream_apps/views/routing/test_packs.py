@@ -96,7 +96,7 @@ def test_records_and_their_rows_go_where_producers_would_put_them(sql_type, opti
     assert chooser.for_rows(next(tasks.tables[0].scan())).tolist() == expected
 
 
-def test_topic_of_pipelines_is_routed_by_its_key():
+def test_built_in_topic_is_routed_by_its_key():
     sql = "CREATE MATERIALIZED VIEW v AS SELECT sensor_id, count(*) AS n FROM iot_readings GROUP BY ALL;"
     tasks = Tasks(sql, name="iot_readings")
     deployment = Deployment(declare(sql, 3))
@@ -107,8 +107,6 @@ def test_topic_of_pipelines_is_routed_by_its_key():
 
     assert tasks.read("sensor_id") == list("abcdefgh")
     assert [set(chooser.for_rows(next(table.scan()))) for table in tasks.tables] == [{0}, {1}, {2}]
-    assert deployment.plans["iot.readings"].pipelines
-    assert not deployment.plans["iot.readings"].tables
 
 
 def test_router_with_an_older_declaration_chooses_the_same_tasks():

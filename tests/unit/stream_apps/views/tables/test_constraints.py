@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial import Count, Declaration, External, Pipeline, Tumbling
+from fluvial import Declaration, External
 from fluvial.base.archive.events import event_row_format
 from fluvial.base.formats.avro.intervals import format_interval, parse_interval
 from fluvial.base.formats.avro.schema import StaticSchemas
@@ -20,11 +20,10 @@ from fluvial.base.formats.duckdb_connections import connect_duckdb
 from fluvial.base.formats.quoting import quote_text
 from fluvial.client.outbox import _json
 from fluvial.deployment.changes.views.rewriting import copy_versions
-from fluvial.errors import PipelineError, SettingsError
+from fluvial.errors import SettingsError
 from fluvial.library.events import InvalidEventsError, encode_table_rows
 from fluvial.producers.convert.privacy import topic_privacy_rules
 from fluvial.settings import GatewaySettings
-from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.widening import can_widen
@@ -127,13 +126,6 @@ def test_views_equal_duckdb(kind):
     for number, select in enumerate(selects):
         expected = database.sql(select).to_arrow_table().to_pylist()
         assert sorted(tables[f"v{number}"], key=str) == sorted(expected, key=str)
-
-
-@pytest.mark.parametrize("kind", ["date", "neither"])
-def test_pipeline_needs_a_timestamp(kind):
-    pipeline = Pipeline(source="t", key="code", window=Tumbling(60_000), table="p", aggregates={"n": Count()})
-    with pytest.raises(PipelineError, match="whose time is no timestamp"):
-        Catalog([Declaration.from_sql(TYPE + KINDS[kind]), Declaration(pipeline)])
 
 
 def test_equal_rows_of_a_table_without_key_and_time_all_count():

@@ -2,23 +2,20 @@
 
 import math
 from dataclasses import replace
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time
 from decimal import Decimal
 
 import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial import Count, Declaration, Pipeline, Sum, Tumbling
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.formats.avro.sql_types import TOMBSTONE, parse_sql_type
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.errors import SchemaError
-from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn
-from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import SIGN
 from fluvial.stream_apps.plan.views.table_schemas import schema_columns, table_schema
 from fluvial.stream_apps.views.runtime.table_updates import open_table
@@ -157,26 +154,3 @@ def test_only_deletions_may_lack_columns():
         "the key of a tombstone is no value of k",
     ]
     assert decode(replace(table, version=()), values).ok.tolist() == [True, False, True]
-
-
-def test_pipelines_are_refused_only_the_columns_that_they_cannot_read():
-    tables = Declaration.from_sql(
-        "CREATE TABLE t (k VARCHAR, moment TIMESTAMPTZ, price DECIMAL) WITH (time = 'moment')"
-    )
-
-    def plan(aggregate, where=None):
-        pipeline = Pipeline(
-            source="t",
-            key="k",
-            window=Tumbling(timedelta(hours=1)),
-            aggregates={"a": aggregate},
-            where=where,
-            table="p",
-        )
-        return Catalog([replace(tables, pipelines=(pipeline,))], KafkaSettings())
-
-    assert plan(Count(), lambda events: events["k"] != "").engine.pipelines[0].is_repartitioned
-    with pytest.raises(SchemaError, match="cannot read the column price"):
-        plan(Count(), lambda events: events["price"] != 0)
-    with pytest.raises(SchemaError, match="price"):
-        plan(Sum("price"))
