@@ -117,7 +117,7 @@ class CassandraNode:
             "cassandra.gossip_quarantine_delay_ms": 20_000,
             "cassandra.shutdown_announce_in_ms": 100,
             "cassandra.consistent.rangemovement": "false",
-            # `fluvial audit --replicas` reads the local data of each node.
+            # The consistency level NODE_LOCAL then shows what each replica has.
             "cassandra.enable_nodelocal_queries": "true",
             # With security: the first user exists at once, and its random password needs no slow hash at each login.
             "cassandra.superuser_setup_delay_ms": 0,
