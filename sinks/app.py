@@ -241,7 +241,7 @@ class Sink:
             self._session.cluster.refresh_table_metadata(self._keyspace, topic.target.table.name)
 
     def _prepare_tables(self, topics: Sequence[SinkTopic]) -> dict[str, InsertPlan]:
-        plans = {t.name: prepare_insert(self._session, self._keyspace, t.target.table, t.target.time) for t in topics}
+        plans = {t.name: prepare_insert(self._session, self._keyspace, t.target.table) for t in topics}
         require_expiry(self._session, [topic.target.table for topic in topics], self._wall_ms())
         for topic in topics:
             self._warm_up(topic, plans[topic.name])

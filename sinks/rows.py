@@ -7,7 +7,7 @@ no Python object per cell.
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -185,7 +185,6 @@ MAX_TIME_MS = 9 * 10**15
 BATCH_BYTES = 1 << 20
 # The bytes of a cell's timestamp, time to live and expiry in a mutation, beyond those in the message.
 _CELL_BYTES = 12
-_DAY_MS = 86_400_000
 # The greatest size of a number and of a column's framing in a partition key.
 _FRAME_BYTES = 3 + 8
 
@@ -198,7 +197,7 @@ class InsertPlan:
     """A prepared INSERT of one table.
 
     ``columns`` are the statement's parameters in order, as (name, CQL type), without the write timestamp and the time to live,
-    which come last (the latter only if ``expires``). ``bucket`` is the column that is computed. ``statement`` is a reference to
+    which come last (the latter only if ``expires``). ``statement`` is a reference to
     the driver's prepared statement: without one, the driver forgets it, and cannot prepare it again on a restarted node.
     ``delete`` is the DELETE of one row, which rows need that replace others.
     """
@@ -209,7 +208,6 @@ class InsertPlan:
     columns: tuple[tuple[str, str], ...]
     partition_key: tuple[str, ...]
     clustering: tuple[str, ...]
-    bucket: Literal["day", "month"] | None
     expires: bool
     statement: Any = field(default=None, repr=False, compare=False)
     delete: "InsertPlan | None" = None
@@ -285,20 +283,12 @@ def result_timestamps(columns: Mapping[str, Column]) -> RowTimestamps:
     )
 
 
-def time_buckets(time_ms: I64, bucket: Literal["day", "month"]) -> Longs:
-    """Return the start of the UTC day or month of each time, as days since the epoch."""
-    days = np.minimum(np.maximum(time_ms, -MAX_TIME_MS), MAX_TIME_MS) // _DAY_MS
-    if bucket == "month":
-        days = days.astype("datetime64[D]").astype("datetime64[M]").astype("datetime64[D]").astype(np.int64)
-    return Longs(days, np.ones(len(days), np.bool_))
-
-
 def writable_rows(columns: Mapping[str, Column], plan: InsertPlan) -> Mask:
     """Return which rows have a valid primary key: no nulls, no times out of range, no text over 64 KiB.
 
     The columns of a partition key are limited to 64 KiB in total, too.
     """
-    if not plan.partition_key or (plan.bucket is not None and not plan.clustering):
+    if not plan.partition_key:
         raise SinkError(f"{plan.name} has no primary key", hint="run `fluvial init` to create the tables")
     types = dict(plan.columns)
     good: Mask = np.ones(len(columns[plan.partition_key[0]]), np.bool_)

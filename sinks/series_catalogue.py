@@ -185,7 +185,7 @@ class SeriesCatalogue:
         time: str,
         columns: Mapping[str, Column],
         rows: I64,
-        names: Sequence[str] | None = None,
+        names: Sequence[str],
         catalogued: range | None = None,
         bucket: str | None = None,
     ) -> NewSeries | None:
@@ -197,8 +197,6 @@ class SeriesCatalogue:
         times = columns[time]
         if not len(rows) or not isinstance(times, Longs):
             return None
-        if names is None:
-            names = [name for name in plan.partition_key if name != plan.bucket]
         catalogued = catalogued or range(-MAX_TIME_MS, MAX_TIME_MS)
         types = dict(plan.columns)
         if types.get(time) == "date":
@@ -409,7 +407,7 @@ def _plan(session: Any, keyspace: str, time: str) -> InsertPlan:
         f'INSERT INTO "{keyspace}".{CATALOGUE} ({names}) VALUES (?, ?, ?, ?) USING TIMESTAMP ?'  # noqa: S608 — a checked name
     )
     key = ("table_name", "shard")
-    return InsertPlan(keyspace, CATALOGUE, prepared.query_id, columns, key, ("series",), "day", False, prepared)
+    return InsertPlan(keyspace, CATALOGUE, prepared.query_id, columns, key, ("series",), False, prepared)
 
 
 def _texts(keys: Sequence[tuple[Column, str]], rows: I64) -> list[bytes]:

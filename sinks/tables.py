@@ -1,6 +1,6 @@
 """The table of each topic: its INSERT statement, and the columns that are added to a row.
 
-These are the bucket, the write timestamp and the expiry.
+These are the write timestamp, the expiry and, for alerts, the day.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -19,7 +19,7 @@ from fluvial.base.formats.durations import DAY_MS, NEVER_MS
 from fluvial.errors import CREATION_HINT, SinkError
 from fluvial.sinks.deletions import prepare_delete
 from fluvial.sinks.flow_control import EXPIRY_HINT
-from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps, time_buckets
+from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps
 from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.plan.results import ResultTable
 
@@ -32,10 +32,10 @@ _DAYS_AHEAD = 366
 Columns = Mapping[str, Column]
 
 
-def prepare_insert(session: Any, keyspace: str, table: Table, time: str = "window_start") -> InsertPlan:
+def prepare_insert(session: Any, keyspace: str, table: Table) -> InsertPlan:
     """Check a table against its declaration and prepare the INSERT of whole rows, ``USING TIMESTAMP ? [AND TTL ?]``.
 
-    ``time`` is the first clustering column. Blocking: run it in a thread.
+    Blocking: run it in a thread.
 
     Raises:
         SinkError: the table is missing, has another primary key, or a collection that is not frozen.
@@ -43,7 +43,7 @@ def prepare_insert(session: Any, keyspace: str, table: Table, time: str = "windo
     found = _table_metadata(session, keyspace, table.name)
     partition_key = tuple(c.name for c in found.partition_key)
     clustering = tuple(c.name for c in found.clustering_key)
-    expected = table.partition_columns, table.clustering_columns(time)
+    expected = table.partition_key, table.clustering
     if (partition_key, clustering) != expected:
         raise SinkError(
             f"table {keyspace}.{table.name} has the primary key {_key(partition_key, clustering)}, "
@@ -67,7 +67,6 @@ def prepare_insert(session: Any, keyspace: str, table: Table, time: str = "windo
         tuple(types.items()),
         partition_key,
         clustering,
-        table.bucket,
         expires,
         prepared,
     )
@@ -148,33 +147,32 @@ def _key(partition_key: Sequence[str], clustering: Sequence[str]) -> str:
 class TableTarget:
     """A table, its column with the row's time (the first clustering column), and the functions that complete its rows.
 
-    ``complete`` adds the columns of the table that are not in the decoded ones, except for the bucket.
-    For the other attributes, see `ResultTable`. By default, the partition key without the bucket names a series.
+    ``complete`` adds the columns of the table that are not in the decoded ones.
+    For the other attributes, see `ResultTable`.
     """
 
     table: Table
     time: str
     complete: Callable[[Columns], Columns]
     stamps: Callable[[Columns], RowTimestamps]
-    series_key: tuple[str, ...] | None = None
+    series_key: tuple[str, ...]
     catalogued_ms: range | None = None
     indexed_bucket: str | None = None
 
     def rows(self, columns: Columns) -> tuple[Columns, RowTimestamps]:
         """Return all columns of the table and the stamps of the rows."""
-        bucket = self.table.bucket
-        if bucket is None:
-            return self.complete(columns), self.stamps(columns)
-        times = columns[self.time]
-        if not isinstance(times, Longs):
-            raise SinkError(f"{self.table.name}: {self.time} is not a timestamp", hint="correct the topic's schema")
-        return {**self.complete(columns), str(bucket): time_buckets(times.values, bucket)}, self.stamps(columns)
+        return self.complete(columns), self.stamps(columns)
 
 
-def result_target(table: Table) -> TableTarget:
-    """Return the target of records whose fields are the table's columns, such as alerts. They are written at their version."""
+def add_day(columns: Columns) -> Columns:
+    """Return rows with the column ``day``, which is that of their ``window_start`` in UTC."""
+    starts = columns["window_start"]
+    assert isinstance(starts, Longs)
+    return {**columns, "day": Longs(starts.values // DAY_MS, starts.valid)}
 
-    return TableTarget(table, "window_start", lambda columns: columns, result_timestamps)
+
+ALERTS_TABLE = Table("alerts", ("rule", "day"), ("window_start", "key"))
+ALERTS_TARGET = TableTarget(ALERTS_TABLE, "window_start", add_day, result_timestamps, series_key=("rule",))
 
 
 def declared_target(result: ResultTable) -> TableTarget:

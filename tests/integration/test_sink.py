@@ -349,7 +349,7 @@ def test_missing_or_different_table_is_rejected(tables: CassandraSettings) -> No
             timeout=60,
         )
         with pytest.raises(SinkError, match=r"column top of .*loose is list<text>"):
-            prepare_insert(session, tables.keyspace, Table("loose", ("k",)))
+            prepare_insert(session, tables.keyspace, Table("loose", ("k", "day"), ("window_start",)))
     finally:
         session.cluster.shutdown()
 

@@ -90,7 +90,7 @@ def create_random_table(session, keyspace, seed, *, retention_days=0, replaces=T
     session.execute(
         f"CREATE TABLE {keyspace}.{name} ({definitions}, PRIMARY KEY ({primary_key})) {options}", timeout=60
     )
-    plan = prepare_insert(session, keyspace, Table(name, tuple(key), None, tuple(clustering), retention_days))
+    plan = prepare_insert(session, keyspace, Table(name, tuple(key), tuple(clustering), retention_days))
 
     columns = {column: draw_column(rng, cql_type, 0.2 * (column in regular)) for column, cql_type in types.items()}
     columns["key"] = spans_from_strings([f"ké{rng.randrange(100 if clustering else 2 * ROWS)}" for _ in range(ROWS)])

@@ -12,6 +12,7 @@ from fluvial.base.cassandra import connect, connected
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import StaticSchemas
+from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.columnar.records import Column, RecordColumns, RowError
 from fluvial.base.results.rows import compute_cells
 from fluvial.base.transport.connection import librdkafka_config

@@ -7,9 +7,8 @@ from dataclasses import replace
 from fluvial.base.formats.columnar.columns import doubles, longs, spans_from_strings
 from fluvial.base.formats.columnar.records import Column
 from fluvial.base.formats.durations import DAY_MS
-from fluvial.sinks.rows import InsertPlan, RowBatches, RowTimestamps
-from fluvial.sinks.tables import Columns, result_target
-from fluvial.stream_apps.declare.tables import Table
+from fluvial.sinks.rows import InsertPlan, RowBatches, RowTimestamps, result_timestamps
+from fluvial.sinks.tables import Columns, add_day
 
 SMALL = InsertPlan(
     "tests",
@@ -26,7 +25,6 @@ SMALL = InsertPlan(
     ),
     ("sensor_id", "day"),
     ("window_start",),
-    "day",
     True,
 )
 
@@ -50,7 +48,8 @@ def columns_of(rows: Sequence[Row]) -> dict[str, Column]:
 
 def expiring_rows(rows: Sequence[Row], retention_days: int) -> tuple[Columns, RowTimestamps]:
     """Return all columns of `SMALL`, and stamps with which the rows expire so long after the ends of their windows."""
-    columns, stamps = result_target(Table("small", ("sensor_id",), "day")).rows(columns_of(rows))
+    columns = add_day(columns_of(rows))
+    stamps = result_timestamps(columns)
     return columns, replace(stamps, expires_ms=columns["window_end"].values + retention_days * DAY_MS)
 
 

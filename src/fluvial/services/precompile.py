@@ -97,7 +97,7 @@ def _run_copier() -> None:
 def _run_sink() -> None:
     cells = string_list_cells(StringLists(np.array([0, 1], np.int64), repeat_text("a", 1)))
     group_keys(rows_as_bytes(b"", [cells], np.zeros(1, np.int64)))
-    plan = InsertPlan("sample", "sample", b"", (("id", "text"),), ("id",), (), bucket=None, expires=False)
+    plan = InsertPlan("sample", "sample", b"", (("id", "text"),), ("id",), (), expires=False)
     zero = np.zeros(1, np.int64)
     batches = row_batches(
         plan, {"id": repeat_text("a", 1)}, zero, RowTimestamps(zero, None), now_ms=0, rows_per_batch=1

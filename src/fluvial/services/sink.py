@@ -34,15 +34,13 @@ from fluvial.services.lifecycle import run_apps, service_metrics
 from fluvial.services.reloading import FollowRevisions, Revision, ignore_revisions
 from fluvial.settings import Settings
 from fluvial.sinks.app import FETCH_BYTES, MakeDeadLetters, Sink, SinkTopic
-from fluvial.sinks.tables import declared_target, result_target
+from fluvial.sinks.tables import ALERTS_TARGET, declared_target
 from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC
-from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
 from fluvial.stream_apps.plan.results import ResultTable
 
 log = logging.getLogger(__name__)
 
-ALERTS_TABLE = Table("alerts", ("rule",), bucket="day", clustering=("key",))
 
 # The wait of a fetch. Epochs have already collected the rows of views, so a longer one would mostly delay them.
 VIEW_WAIT_MS = 80
@@ -224,7 +222,7 @@ def _list_topics(revision: Revision, registry: Registry, limits: DeadLetterLimit
         topics.append(
             SinkTopic(
                 settings.kafka.topic(ALERTS_TOPIC),
-                result_target(ALERTS_TABLE),
+                ALERTS_TARGET,
                 Decoder(load_schema(ALERT), registry),
                 write_dead_letters,
             )

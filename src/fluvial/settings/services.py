@@ -28,10 +28,10 @@ class WorkerSettings(Section):
     declarations: CommaSeparated = Field(
         "", description="SQL files, Python files or modules with declarations; services only use the Python ones"
     )
-    shipped: bool | Literal["auto"] = Field(
+    shipped: bool | Literal["auto", "iot", "social"] = Field(
         "auto",
-        description="declare the shipped pipelines. auto: yes, but beside SQL files alone only if a view or a setting "
-        "names one of them, or the deployment has them",
+        description="declare both shipped applications, none, or one. auto: both, but beside SQL alone only one whose "
+        "results a view or a setting names, or which the deployment has",
     )
     generation: int = Field(
         0,

@@ -22,10 +22,9 @@ from fluvial.base.transport.fetch import FetchedBatch, batch_of
 from fluvial.base.transport.messages import columns_of
 from fluvial.base.transport.reading import OffsetGoneError
 from fluvial.errors import PublishError
-from fluvial.services.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, Clients, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
-from fluvial.sinks.tables import declared_target, result_target
+from fluvial.sinks.tables import ALERTS_TABLE, ALERTS_TARGET, declared_target
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
@@ -181,8 +180,8 @@ def _outage_with_sink_faults(rng: random.Random, duration: float) -> list[Fault]
 
 def _alerts_table(schema: Mapping[str, Any]) -> TableSpec:
     columns = {field["name"]: cql_type(field["type"]) for field in schema["fields"]} | {"day": "date"}
-    clustering = tuple((name, "asc") for name in ALERTS_TABLE.clustering_columns())
-    return TableSpec(ALERTS_TABLE.name, columns, ALERTS_TABLE.partition_columns, clustering)
+    clustering = tuple((name, "asc") for name in ALERTS_TABLE.clustering)
+    return TableSpec(ALERTS_TABLE.name, columns, ALERTS_TABLE.partition_key, clustering)
 
 
 @dataclass(slots=True)
@@ -240,7 +239,7 @@ class Simulation:
         self.written = {view.result_topic: declared_target(ViewResult(view)) for view in deployment.catalog.views}
         tables = list(deployment.tables)
         if ALERTS_TOPIC in deployment.schemas:
-            self.written[ALERTS_TOPIC] = result_target(ALERTS_TABLE)
+            self.written[ALERTS_TOPIC] = ALERTS_TARGET
             tables.append(_alerts_table(deployment.schemas[ALERTS_TOPIC]))
         self.cassandra = SimulatedCassandra(self.loop, self.rng, plan.replica_conditions, tables, consistency)
         self.fetching = FetchConditions(plan.fetch_wait, plan.max_fetch_records)

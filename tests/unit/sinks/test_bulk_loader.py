@@ -128,7 +128,7 @@ def test_table_with_a_view_of_cassandra_gets_no_streams():
         [Mock(column_name="id", kind="partition_key", position=0, type="text")],
         [Mock(base_table_name="sample")],
     ]
-    plan = InsertPlan("fluvial", "sample", b"", (("id", "text"),), ("id",), (), bucket=None, expires=False)
+    plan = InsertPlan("fluvial", "sample", b"", (("id", "text"),), ("id",), (), expires=False)
     with pytest.raises(NotLoadedError, match="materialized view"):
         read_schema(session, plan)
 

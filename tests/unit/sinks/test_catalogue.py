@@ -19,7 +19,7 @@ from fluvial.sinks.series_catalogue import SeriesCatalogue
 from support.sink_rows import read_batches
 
 COLUMNS = (("a", "text"), ("b", "text"), ("day", "date"), ("at", "timestamp"))
-PLAN = InsertPlan("ks", "t", b"q", COLUMNS, ("a", "b", "day"), ("at",), "day", False)
+PLAN = InsertPlan("ks", "t", b"q", COLUMNS, ("a", "b", "day"), ("at",), False)
 # Key, and the hour of a window.
 SeenSeries = tuple[tuple[str, str], int]
 
@@ -65,7 +65,7 @@ def add_rows(catalogue: SeriesCatalogue, seen: list[SeenSeries]) -> None:
         "b": spans_from_strings([k[1] for k, _ in seen]),
         "at": longs([h * HOUR_MS + 5 for _, h in seen]),
     }
-    new = catalogue.find_new(PLAN, "at", columns, np.arange(len(seen)))
+    new = catalogue.find_new(PLAN, "at", columns, np.arange(len(seen)), ("a", "b"))
     if new is not None:
         asyncio.run(catalogue.write(new))
 
@@ -139,8 +139,8 @@ def test_unacknowledged_series_are_written_again() -> None:
     cassandra = Cassandra()
     catalogue = of(cassandra)
     columns = {"a": spans_from_strings(["x"]), "b": spans_from_strings(["y"]), "at": longs([0])}
-    assert catalogue.find_new(PLAN, "at", columns, np.arange(1)) is not None
-    assert catalogue.find_new(PLAN, "at", columns, np.arange(1)) is not None
+    assert catalogue.find_new(PLAN, "at", columns, np.arange(1), ("a", "b")) is not None
+    assert catalogue.find_new(PLAN, "at", columns, np.arange(1), ("a", "b")) is not None
 
 
 def test_full_cache_evicts_only_the_series_with_the_oldest_rows(monkeypatch: Any) -> None:

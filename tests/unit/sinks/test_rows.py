@@ -23,10 +23,9 @@ from fluvial.sinks.rows import (
     composite_keys,
     result_timestamps,
     row_batches,
-    time_buckets,
     writable_rows,
 )
-from fluvial.sinks.tables import replica_owner
+from fluvial.sinks.tables import add_day, replica_owner
 from support.sink_rows import MINUTE_MS, SMALL, Row, columns_of, expiring_rows, read_batches
 
 DAY_MS = 86_400_000
@@ -170,12 +169,11 @@ def test_higher_generation_wins_and_then_the_higher_offset(g: int, o: int, g2: i
 
 
 @given(st.lists(st.integers(-(10**13), 10**13)))
-def test_buckets_are_utc_days_and_months(times: list[int]) -> None:
+def test_buckets_are_utc_days(times: list[int]) -> None:
     epoch = datetime.datetime(1970, 1, 1)
     dates = [(epoch + datetime.timedelta(milliseconds=t)).date() for t in times]
     array = np.array(times, np.int64)
-    assert time_buckets(array, "day").values.tolist() == [(d - epoch.date()).days for d in dates]
-    assert time_buckets(array, "month").values.tolist() == [(d.replace(day=1) - epoch.date()).days for d in dates]
+    assert add_day({"window_start": longs(array)})["day"].values.tolist() == [(d - epoch.date()).days for d in dates]
 
 
 @given(st.lists(st.binary(max_size=300), min_size=1, max_size=4))

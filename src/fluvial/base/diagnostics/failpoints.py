@@ -44,6 +44,7 @@ NAMES = frozenset(
         "apply.after-resolutions",  # Kafka has the resolutions of a removed rule's alerts, the table does not
         "apply.before-release",  # the new rows of a rebuild are complete, but sinks still leave them out
         "apply.amid-replaced-table",  # a table is dropped; the second time, it is created again but lacks its grants
+        "conversion.after-step",  # a part of the conversion of a deployment of an earlier release is done
         "lease.before-commit",  # a command has sent a record of the deployment, the transaction is open
         "resize.after-seals",  # the views wait, and the resize can still be undone
         "resize.after-commit",  # the views wait, and the new tasks have their seeds

@@ -67,6 +67,7 @@ class StoredFormat:
 CHECKPOINT = StoredFormat("checkpoint", 6, error_class=UnknownCheckpointFormatError)
 STORAGE_REGISTRATION = StoredFormat("storage registration", 1)
 DEPLOYMENT_RECORD = StoredFormat("deployment record", 8, error_class=UnknownDeploymentFormatError)
+CONVERSION = StoredFormat("conversion of pipelines", 1, error_class=UnknownDeploymentFormatError)
 DECLARATIONS = StoredFormat("text of the declarations", 1, error_class=UnknownDeploymentFormatError)
 COMMAND_LEASE = StoredFormat("command lease", 1)
 ERASURE_ENTRY = StoredFormat("erasure entry", 2)

@@ -23,7 +23,12 @@ from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.views.planned import PlannedView
-from fluvial.stream_apps.views.messages.result_records import ViewChanges, cells_to_records, changes_to_records
+from fluvial.stream_apps.views.messages.result_records import (
+    TopicColumns,
+    ViewChanges,
+    cells_to_records,
+    changes_to_records,
+)
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.saved.entries import convert_changes, convert_scanned_rows, describe_entries
 from fluvial.stream_apps.views.saved.folder import SavedView
@@ -32,7 +37,7 @@ from fluvial.stream_apps.views.saved.merging import open_merge
 from fluvial.stream_apps.views.storage.portions import cut_portions
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import open_workspace
-from fluvial.stream_apps.worker.operators.protocol import Arrays, StageOutput, TopicColumns
+from fluvial.stream_apps.worker.operators.protocol import Arrays, StageOutput
 from fluvial.stream_apps.worker.stage import PartitionStage
 
 # In a seed of a view, the prefix of the arrays with its rows. Workers ignore these.

@@ -123,7 +123,7 @@ class _TableWriter:
         self._now_ms = settings.clients.now_ms
         self._batch_rows = settings.sink.rows_per_batch
         self._target = declared_target(result)
-        self._plan = prepare_insert(session, keyspace, self._target.table, self._target.time)
+        self._plan = prepare_insert(session, keyspace, self._target.table)
         self._owner = replica_owner(session, keyspace)
         self._writer = create_writer(session, settings.cassandra, max_in_flight)
         self._catalogue = open_catalogue(session, settings.cassandra, self._owner, max_in_flight=max_in_flight)

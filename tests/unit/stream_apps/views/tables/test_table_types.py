@@ -16,8 +16,9 @@ from fluvial.base.formats.avro.sql_types import TOMBSTONE, parse_sql_type
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.errors import SchemaError
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn
+from fluvial.stream_apps.declare.topic_tables import schema_columns
 from fluvial.stream_apps.plan.views.nodes import SIGN
-from fluvial.stream_apps.plan.views.table_schemas import schema_columns, table_schema
+from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from support.table_rows import (
