@@ -16,7 +16,7 @@ from fluvial.deployment.provision.table_subjects import read_table_schemas
 from fluvial.errors import PipelineError, SchemaError, SettingsError, TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.declaration import parse_sql
-from fluvial.stream_apps.plan.applied import read_applied, read_applied_files
+from fluvial.stream_apps.plan.applied import AppliedDeclarations, read_applied, read_applied_files
 from fluvial.stream_apps.plan.applied_loading import combine_with_files, read_legacy_declarations
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog, plan_declarations
@@ -37,16 +37,22 @@ def require_applied_columns(settings: Settings, catalog: Catalog) -> None:
     """
     with suppress(TransportError):  # it cannot fetch any records either
         applied = read_applied(settings)
-        own_texts = [one.sql.lines for one in catalog.declarations if one.sql]
-        sources = [one for one in applied.sql if one.lines not in own_texts] if applied and applied.is_followed else []
-        for table in (
-            table for source in sources for table in parse_sql(source).tables if table.name in catalog.tables
-        ):
-            own_names = {name for column in catalog.tables[table.name].columns for name in column.names}
-            for column in (column for column in table.columns if column.name not in own_names):
-                raise MissedChangeError(
-                    f"table {table.name} has got the column {column.name}", hint="restart this worker"
-                )
+        for table, column in _list_missing_columns(catalog, applied) if applied and applied.is_followed else ():
+            raise MissedChangeError(f"table {table} has got the column {column}", hint="restart this worker")
+
+
+def _list_missing_columns(catalog: Catalog, applied: AppliedDeclarations) -> Iterator[tuple[str, str]]:
+    """Yield the applied columns that the tables of a catalog lack, each after the name of its table."""
+    own_texts = [one.sql.lines for one in catalog.declarations if one.sql]
+    sources = [one for one in applied.sql if one.lines not in own_texts]
+    for table in (table for source in sources for table in parse_sql(source).tables if table.name in catalog.tables):
+        own_names = {name for column in catalog.tables[table.name].columns for name in column.names}
+        yield from ((table.name, column.name) for column in table.columns if column.name not in own_names)
+    table_names = {table.topic: name for name, table in catalog.tables.items()}
+    for topic, schema in zip(applied.topics, applied.schemas, strict=True):
+        if name := table_names.get(catalog.kafka.topic(topic.name)):
+            own_names = {field["name"] for field in catalog.schema_of(topic.name)["fields"]}
+            yield from ((name, field["name"]) for field in schema["fields"] if field["name"] not in own_names)
 
 
 def load_service_catalog(settings: Settings) -> Catalog:

@@ -123,7 +123,9 @@ def test_all_topics_are_created_and_verified_on_msk_serverless(reason: str) -> N
     service: Any = RestrictedService(MSK_SERVERLESS, reason)
     findings = ensure_topics(service, SPECS)
     assert {f.state for f in findings} == {"created"}
-    assert findings[0].notes == ("the server rejects min.insync.replicas=2; its own value applies",)
+    assert findings[0].notes == tuple(
+        f"the server rejects {one}; its own value applies" for one in ("min.insync.replicas=2", "retention.bytes=-1")
+    )
     assert {f.state for f in ensure_topics(service, SPECS)} == {"verified"}
 
 

@@ -9,10 +9,10 @@ from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.base.formats.record_batches import TICK_HEADER
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import TableRebuild
+from fluvial.base.transport.other_partitioners import crc32_partition, fnv1a_partition
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.base.transport.ranges import OffsetRanges, read_range
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.ledger.partitioners import PARTITIONERS
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 
@@ -58,7 +58,7 @@ def _list_misplaced_times(settings: Settings, deployed: Deployed, topic: str) ->
         begins |= {number: max(begins[number], end) for number, end in enumerate(move.end_offsets[:count])}
     ranges = {number: (begins[number], end) for number, end in offsets.items()}
     sample = list(_read_keys(settings, topic, ranges))
-    partitioners: list[Callable[[bytes, int], int]] = [_murmur2_partition, *PARTITIONERS.values()]
+    partitioners: list[Callable[[bytes, int], int]] = [_murmur2_partition, crc32_partition, fnv1a_partition]
     fitting = [choose for choose in partitioners if all(choose(key, count) == number for number, key, _ in sample)]
     for partition, offset in offsets.items() if fitting else ():
         for _, key, time_ms in _read_keys(settings, topic, {partition: (offset, log.end_offsets[partition])}):
