@@ -132,7 +132,7 @@ class Auditor:
         saved_views = SavedViews(self._settings, self._views)
         names = {view.name for view in saved_views.views}
         losses = saved_views.add_losses(find_losses(self._settings, self._catalog)) if names else []
-        return {loss.pipeline: loss.reason for loss in losses if loss.kind == "table lost" and loss.pipeline in names}
+        return {loss.view: loss.reason for loss in losses if loss.kind == "table lost" and loss.view in names}
 
     def _audit_copies(self) -> "tuple[AuditedCopy, ...]":
         names = {self._plans[topic].origin_topic for topic in self._topics}
