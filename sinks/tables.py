@@ -19,7 +19,7 @@ from fluvial.base.formats.durations import DAY_MS, NEVER_MS
 from fluvial.errors import CREATION_HINT, SinkError
 from fluvial.sinks.deletions import prepare_delete
 from fluvial.sinks.flow_control import EXPIRY_HINT
-from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps
+from fluvial.sinks.rows import MAX_TIME_MS, InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps
 from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.plan.results import ResultTable
 
@@ -168,7 +168,7 @@ def add_day(columns: Columns) -> Columns:
     """Return rows with the column ``day``, which is that of their ``window_start`` in UTC."""
     starts = columns["window_start"]
     assert isinstance(starts, Longs)
-    return {**columns, "day": Longs(starts.values // DAY_MS, starts.valid)}
+    return {**columns, "day": Longs(starts.values.clip(-MAX_TIME_MS, MAX_TIME_MS) // DAY_MS, starts.valid)}
 
 
 ALERTS_TABLE = Table("alerts", ("rule", "day"), ("window_start", "key"))

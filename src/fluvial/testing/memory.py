@@ -255,7 +255,6 @@ class MemoryWorker:
             self._deployment.decoder(topic),
             limit=DeadLetterLimit(ratio=2.0, run=ANY_TIME_MS),
             max_ahead_ms=self._max_ahead_ms,
-            upstream_partitions=self._partitions * len(plan.upstream_topics),
             partitions=dict.fromkeys(self._deployment.plans, self._partitions),
         )
 
@@ -297,8 +296,7 @@ class MemoryWorker:
         """Publish the part of an output that workers read."""
         plain = [records for records in output.plain if records.topic in self._deployment.plans]
         copies = StageOutput(plain=plain, marks=output.marks)
-        counts = dict.fromkeys(self._deployment.plans, self._partitions)
-        self._append_copies(encode_output(copies, stage.plan, self._deployment.writers, counts))
+        self._append_copies(encode_output(copies, stage.plan, self._deployment.writers))
 
     def _write_alerts(self, output: StageOutput) -> None:
         topic = self._deployment.catalog.kafka.topic(ALERTS_TOPIC)

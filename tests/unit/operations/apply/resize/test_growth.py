@@ -6,8 +6,8 @@ import pytest
 
 from fluvial.base.transport.deployment import DeploymentRecord, RebuildInput, TableRebuild
 from fluvial.base.transport.messages import PlainRecord
+from fluvial.base.transport.other_partitioners import crc32_partition
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.ledger.partitioners import crc32_partition
 from fluvial.operations.apply.resize import growth
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
