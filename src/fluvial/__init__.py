@@ -1,20 +1,20 @@
 """fluvial: events from Kafka, aggregated in event time, exact in Cassandra.
 
-Everything that a declaration or a client needs is imported from here: ``from fluvial import Pipeline, Topic, Tumbling``.
+Everything that a declaration or a client needs is imported from here: ``from fluvial import Declaration, Fluvial``.
 """
 
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from fluvial.errors import PipelineError
 from fluvial.version import __version__
 
 # Loaded when first used: a device that only needs the client must not wait for the rest.
 _EXPORTS = {
-    "fluvial.pipelines.aggregates": (
-        "Aggregate",
+    "fluvial.stream_apps.declare.pipelines.aggregate": ("Aggregate", "FieldValue"),
+    "fluvial.stream_apps.declare.pipelines.aggregates": (
         "Count",
         "Distinct",
-        "FieldValue",
         "First",
         "Increase",
         "Last",
@@ -23,7 +23,6 @@ _EXPORTS = {
         "Mean",
         "Min",
         "MinBy",
-        "OrderedAggregate",
         "Quantile",
         "StdDev",
         "Sum",
@@ -34,7 +33,7 @@ _EXPORTS = {
     "fluvial.client": ("AsyncClient", "Client"),
     "fluvial.library": ("Fluvial", "InvalidEventsError"),
     "fluvial.base.query": ("TimeRange",),
-    "fluvial.pipelines.declare.alert_rules": (
+    "fluvial.stream_apps.declare.pipelines.alert_rules": (
         "AlertRule",
         "RateOfChange",
         "Silence",
@@ -42,17 +41,24 @@ _EXPORTS = {
         "ZScore",
     ),
     "fluvial.stream_apps.declare.external": ("External",),
-    "fluvial.pipelines.declare.functions": ("Computed", "Events"),
-    "fluvial.pipelines.declare.joins": ("Join",),
-    "fluvial.pipelines.declare.lookups": ("Lookup",),
+    "fluvial.stream_apps.declare.pipelines.functions": ("Computed", "Events"),
+    "fluvial.stream_apps.declare.pipelines.joins": ("Join",),
+    "fluvial.stream_apps.declare.pipelines.lookups": ("Lookup",),
     "fluvial.stream_apps.declare.declaration": ("Declaration",),
-    "fluvial.pipelines.declare.pipelines": ("Pipeline", "Rekey"),
+    "fluvial.stream_apps.declare.pipelines.pipeline": ("Pipeline",),
     "fluvial.stream_apps.declare.sql.functions": ("function",),
-    "fluvial.stream_apps.declare.tables": ("Table",),
+    "fluvial.stream_apps.declare.pipelines.tables": ("Table",),
     "fluvial.stream_apps.declare.topics": ("Topic",),
-    "fluvial.pipelines.declare.windows": ("Calendar", "Hopping", "Latest", "Session", "Tumbling"),
+    "fluvial.stream_apps.declare.pipelines.windows": ("Calendar", "Hopping", "Latest", "Session", "Tumbling"),
 }
 _MODULE_OF = {name: module for module, names in _EXPORTS.items() for name in names}
+# What a view cannot mean, and what to write instead.
+_REFUSED = {
+    "OrderedAggregate": "derive from Aggregate, which gets the events of one window in the order of their times. To continue "
+    "from earlier windows, write a view with lag(value) OVER (PARTITION BY key ORDER BY event_time)",
+    "Rekey": "let the pipeline read the events directly. For other consumers, write a view WITH (key = '…'): its changes are "
+    "in the topic fluvial.VIEW",
+}
 
 # Without the library: `from fluvial import *` in a declaration must not load the services.
 __all__ = [
@@ -80,11 +86,9 @@ __all__ = [
     "Mean",
     "Min",
     "MinBy",
-    "OrderedAggregate",
     "Pipeline",
     "Quantile",
     "RateOfChange",
-    "Rekey",
     "Session",
     "Silence",
     "StdDev",
@@ -106,11 +110,12 @@ if TYPE_CHECKING:
     from fluvial.client import AsyncClient, Client
     from fluvial.library import Fluvial as Fluvial
     from fluvial.library import InvalidEventsError as InvalidEventsError
-    from fluvial.pipelines.aggregates import (
-        Aggregate,
+    from fluvial.stream_apps.declare.declaration import Declaration
+    from fluvial.stream_apps.declare.external import External
+    from fluvial.stream_apps.declare.pipelines.aggregate import Aggregate, FieldValue
+    from fluvial.stream_apps.declare.pipelines.aggregates import (
         Count,
         Distinct,
-        FieldValue,
         First,
         Increase,
         Last,
@@ -119,7 +124,6 @@ if TYPE_CHECKING:
         Mean,
         Min,
         MinBy,
-        OrderedAggregate,
         Quantile,
         StdDev,
         Sum,
@@ -127,20 +131,20 @@ if TYPE_CHECKING:
         TimeWeightedMean,
         Top,
     )
-    from fluvial.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
-    from fluvial.pipelines.declare.functions import Computed, Events
-    from fluvial.pipelines.declare.joins import Join
-    from fluvial.pipelines.declare.lookups import Lookup
-    from fluvial.pipelines.declare.pipelines import Pipeline, Rekey
-    from fluvial.pipelines.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
-    from fluvial.stream_apps.declare.declaration import Declaration
-    from fluvial.stream_apps.declare.external import External
+    from fluvial.stream_apps.declare.pipelines.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
+    from fluvial.stream_apps.declare.pipelines.functions import Computed, Events
+    from fluvial.stream_apps.declare.pipelines.joins import Join
+    from fluvial.stream_apps.declare.pipelines.lookups import Lookup
+    from fluvial.stream_apps.declare.pipelines.pipeline import Pipeline
+    from fluvial.stream_apps.declare.pipelines.tables import Table
+    from fluvial.stream_apps.declare.pipelines.windows import Calendar, Hopping, Latest, Session, Tumbling
     from fluvial.stream_apps.declare.sql.functions import function
-    from fluvial.stream_apps.declare.tables import Table
     from fluvial.stream_apps.declare.topics import Topic
 
 
 def __getattr__(name: str) -> Any:
+    if name in _REFUSED:
+        raise PipelineError(f"fluvial has no {name}", hint=_REFUSED[name])
     if name not in _MODULE_OF:
         raise AttributeError(f"module 'fluvial' has no attribute {name!r}")
     value = globals()[name] = getattr(importlib.import_module(_MODULE_OF[name]), name)

@@ -1,4 +1,4 @@
-"""The topic, the schema and the special states of alerts, which rules and views have in common."""
+"""The topic, the schema and the special states of alerts."""
 
 ALERTS_TOPIC = "fluvial.alerts"
 ALERT = "fluvial.Alert"
@@ -10,9 +10,5 @@ FIRING = "firing"
 # The state of an alert of a view that is only kept in the history.
 SUPPRESSED = "suppressed"
 
-# The state of an alert that does not follow from the corrected rows.
+# Stored alerts can have this state: they did not follow from rows that were corrected later.
 WITHDRAWN = "withdrawn"
-
-
-# The header of a request to correct the alerts of a pipeline's key, or of its answer.
-CORRECTION_HEADER = "fluvial-alert-correction"

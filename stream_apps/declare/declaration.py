@@ -4,24 +4,31 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from fluvial.base.formats.parsing.arguments import CheckedArguments, as_tuple_of
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.declare.opaque import AlertRule, Lookup, Pipeline
+from fluvial.stream_apps.declare.pipelines.alert_rules import AlertRule
+from fluvial.stream_apps.declare.pipelines.lookups import Lookup
+from fluvial.stream_apps.declare.pipelines.pipeline import Pipeline
 from fluvial.stream_apps.declare.sql.definitions import Macro, SqlTable, View
 from fluvial.stream_apps.declare.sql.functions import Function, as_functions
+from fluvial.stream_apps.declare.topics import Topic
 
 SHIPPED_SCHEMA_DIR = Path(__file__).parents[2] / "schemas"
 
 
 @dataclass(frozen=True, slots=True)
 class SqlSource:
-    """The text of some statements. Errors call it ``file``, even if Python has supplied it."""
+    """The text of some statements. Errors call it ``file``, even if Python has supplied it.
+
+    Its ``origin`` is the user, a shipped application, or the translation of a Python declaration.
+    """
 
     file: str
     text: str
     is_file: bool = False
+    origin: Literal["user", "shipped", "translated"] = "user"
 
     @property
     def lines(self) -> list[str]:
@@ -35,10 +42,11 @@ class Declaration(metaclass=CheckedArguments):
 
     Attributes:
         pipelines: its pipelines. Those that they read are included automatically.
-        schema_dir: the directory of its Avro and CQL files.
+        schema_dir: the directory of its Avro files.
         alerts: its alert rules, which can refer to any pipeline of the deployment.
         schemas: Avro schemas of events as dicts, instead of files.
         lookups: lookups that no pipeline joins, such as those for SQL. The others are included automatically.
+        topics: topics that only views read. Those of pipelines are included automatically.
         tables: tables that are declared in SQL; see `from_sql`.
         views: materialized views and saved queries, likewise.
         macros: likewise.
@@ -50,6 +58,7 @@ class Declaration(metaclass=CheckedArguments):
     alerts: tuple[AlertRule, ...] = ()
     schemas: tuple[Mapping[str, Any], ...] = field(default=(), kw_only=True, repr=False, hash=False)
     lookups: tuple[Lookup, ...] = field(default=(), kw_only=True, repr=False)
+    topics: tuple[Topic, ...] = field(default=(), kw_only=True, repr=False)
     tables: tuple[SqlTable, ...] = field(default=(), kw_only=True, repr=False)
     views: tuple[View, ...] = field(default=(), kw_only=True, repr=False)
     macros: tuple[Macro, ...] = field(default=(), kw_only=True, repr=False)
@@ -67,6 +76,7 @@ class Declaration(metaclass=CheckedArguments):
             *,
             schemas: Mapping[str, Any] | Sequence[Mapping[str, Any]] = (),
             lookups: Lookup | Sequence[Lookup] = (),
+            topics: Topic | Sequence[Topic] = (),
             tables: Sequence[SqlTable] = (),
             views: Sequence[View] = (),
             macros: Sequence[Macro] = (),
@@ -83,6 +93,7 @@ class Declaration(metaclass=CheckedArguments):
         object.__setattr__(self, "alerts", as_tuple_of(self.alerts, AlertRule, "Declaration: alerts"))
         object.__setattr__(self, "schemas", as_tuple_of(self.schemas, dict, "Declaration: schemas"))
         object.__setattr__(self, "lookups", as_tuple_of(self.lookups, Lookup, "Declaration: lookups"))
+        object.__setattr__(self, "topics", as_tuple_of(self.topics, Topic, "Declaration: topics"))
         if not isinstance(self.schema_dir, str | Path):
             raise PipelineError(
                 f"Declaration: schema_dir is a {type(self.schema_dir).__name__}, not a directory",
@@ -93,6 +104,28 @@ class Declaration(metaclass=CheckedArguments):
         object.__setattr__(self, "views", as_tuple_of(self.views, View, "Declaration: views"))
         object.__setattr__(self, "macros", as_tuple_of(self.macros, Macro, "Declaration: macros"))
         object.__setattr__(self, "functions", as_functions(self.functions))
+
+    @property
+    def needs_translation(self) -> bool:
+        """Whether it has parts that must become SQL before they are planned."""
+        return bool(self.pipelines or self.alerts or self.lookups)
+
+    def is_same(self, given: Declaration, module: str) -> bool:
+        """Return whether a program has itself imported this declaration of a module.
+
+        Raises:
+            PipelineError: it has given another one with a pipeline of the same name.
+        """
+        # A file that is loaded twice has other objects for its functions and classes, so these are compared by their texts.
+        parts = ("pipelines", "alerts", "lookups", "topics", "schemas", "tables", "views", "macros")
+        texts = [re.sub(r" at 0x\w+", "", repr([getattr(one, part) for part in parts])) for one in (self, given)]
+        shared_names = {one.name for one in self.pipelines} & {one.name for one in given.pipelines}
+        if texts[0] != texts[1] and shared_names:
+            raise PipelineError(
+                f"two pipelines are named {min(shared_names)}: one in the given declaration, and one in {module}",
+                hint=f"give the DECLARATION of {module} unchanged, or remove that module from worker.declarations",
+            )
+        return texts[0] == texts[1] if shared_names else replace(self, functions=()) == replace(given, functions=())
 
     @classmethod
     def from_sql(cls, text: str, file: str = "<sql>", *, functions: Sequence[Function[..., Any]] = ()) -> "Declaration":
@@ -112,7 +145,7 @@ class Declaration(metaclass=CheckedArguments):
 
 def parse_sql(source: SqlSource) -> Declaration:
     """Return the statements of a text. Raises like `Declaration.from_sql`."""
-    from fluvial.stream_apps.declare.sql.statements import read_statements  # loads DuckDB, which pipelines do without
+    from fluvial.stream_apps.declare.sql.statements import read_statements  # loads DuckDB
 
     tables, views, macros = read_statements(source.text, source.file)
     declaration = Declaration(tables=tables, views=views, macros=macros)
@@ -127,6 +160,14 @@ def add_functions(declaration: Declaration, functions: object) -> Declaration:
     return extended
 
 
-def needs_python(declaration: Declaration) -> bool:
-    """Return whether a declaration has more than a SQL text and functions, so that the deployment cannot store it."""
-    return declaration.sql is None and replace(declaration, functions=()) != Declaration()
+def translate_declarations(declarations: Sequence[Declaration]) -> tuple[list[Declaration], dict[str, tuple[str, ...]]]:
+    """Return declarations that have only SQL, functions and topics, and warnings by the name of a view.
+
+    Raises:
+        PipelineError, SchemaError: they contradict each other, or do not match their Avro schemas.
+    """
+    if not any(declaration.needs_translation for declaration in declarations):
+        return list(declarations), {}
+    from fluvial.stream_apps.declare.pipelines.translation.declarations import translate  # loads DuckDB and Arrow
+
+    return translate(declarations)

@@ -2,21 +2,15 @@
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fluvial.base.formats.parsing.arguments import CheckedArguments, require_type
+from fluvial.base.formats.durations import Duration, convert_durations
+from fluvial.base.formats.parsing.arguments import CheckedArguments, invalid_argument, require_type
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.stream_apps.declare.external import External
 
-LATE_SUFFIX = ".late"
-LOOKUP_PREFIX = "fluvial.lookup."
-# In the topics of a join of streams, the fields of the right side begin with it.
-RIGHT_PREFIX = "right_"
 DEAD_LETTER_SUFFIX = ".dead-letter"
-REPARTITION_SUFFIX = ".repartition"
-JOIN_SUFFIX = ".join"
 # A topic's name with this suffix stands for its external source, in dead letters and in the names of topics.
 SOURCE_SUFFIX = ".source"
 
@@ -24,15 +18,6 @@ SOURCE_SUFFIX = ".source"
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,237}")
 
 Names = str | Sequence[str]
-
-
-class _ListedNames(tuple[str, ...]):
-    """Names that were declared as a list. They still print as one, because stored fingerprints are made of that text."""
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return repr(list(self))
 
 
 def field_names(names: Names, what: str) -> tuple[str, ...]:
@@ -49,12 +34,12 @@ def field_names(names: Names, what: str) -> tuple[str, ...]:
         )
     if len(set(names)) < len(names):
         raise PipelineError(f"{what} has a name twice: {', '.join(names)}", hint="remove one")
-    return names if isinstance(names, tuple) else _ListedNames(names)
+    return tuple(names)
 
 
 @dataclass(frozen=True, slots=True)
 class Topic(metaclass=CheckedArguments):
-    """A Kafka topic of events.
+    """A Kafka topic of Avro events. It is stored as a table of events, whose name has ``_`` for dots and hyphens.
 
     Attributes:
         name: its name, without ``kafka.topic_prefix``.
@@ -65,6 +50,7 @@ class Topic(metaclass=CheckedArguments):
             events count once. The last item may be a tuple of fields, of which the first that is not null counts.
         identity_has_time: whether the time belongs to the identity.
         source: a topic of another system, whose records are copied into this one.
+        retention: its events expire so long after their time, as with the option of a table. By default they stay.
     """
 
     name: str
@@ -73,7 +59,8 @@ class Topic(metaclass=CheckedArguments):
     event_time: str = "event_time"
     identity: tuple[str | tuple[str, ...], ...] = ()
     identity_has_time: bool = True
-    source: External | None = field(default=None, metadata=NO_EFFECT_ON_STATE)
+    source: External | None = None
+    retention: int = 0
 
     if TYPE_CHECKING:
 
@@ -86,6 +73,7 @@ class Topic(metaclass=CheckedArguments):
             identity: str | Sequence[Names] = (),
             identity_has_time: bool = True,
             source: External | None = None,
+            retention: Duration = 0,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -106,6 +94,9 @@ class Topic(metaclass=CheckedArguments):
             raise PipelineError(
                 f"topic {self.name}: source is {self.source!r}", hint='use source=External("orders", format="json")'
             )
+        convert_durations(self, "retention")
+        if self.retention < 0:
+            raise invalid_argument(self, "retention", "give a positive duration, or 0 to keep all events")
         require_type(self, ("event_time",), str, "give the name of one field")
         require_type(self, ("identity_has_time",), int, "use True or False")
         key = () if self.key is None else field_names(self.key, f"topic {self.name}: key")
@@ -142,28 +133,6 @@ READINGS = Topic(
     "iot.readings", "fluvial.iot.SensorReading", key="sensor_id", identity=("metric", ("sequence", "value"))
 )
 POSTS = Topic("social.posts", "fluvial.social.SocialPost", key="author_id", identity="post_id", identity_has_time=False)
-# Any declaration can read these by their names, also when the shipped pipelines are switched off.
-SHIPPED_TOPICS = (READINGS, POSTS)
-
-
-# The tables of the shipped pipelines. Some have CQL files among the shipped schemas.
-SHIPPED_TABLES = frozenset(
-    {
-        "sensor_minute",
-        "sensor_hour",
-        "site_day",
-        "sensor_latest",
-        "network_minute",
-        "hashtag_minute",
-        "trending_hour",
-        "hashtag_authors",
-        "hashtag_surprise",
-        "trending_surprise",
-        "author_sessions",
-    }
-)
-
-
-def starts_topic(group: str) -> str:
-    """Return the topic in which a worker group records how many versions each pipeline has known at its start."""
-    return f"{group}.lookup-starts"
+DELETIONS = Topic("social.deletions", "fluvial.social.PostDeletion", key="author_id")
+# Any declaration can read these by their names, also without the shipped applications.
+SHIPPED_TOPICS = (READINGS, POSTS, DELETIONS)

@@ -1,25 +1,27 @@
 """The declarations that `fluvial apply` has stored in the deployment topic. Services run these, whatever their files say.
 
-SQL is stored as text. Python stays in files, so only its digests are stored, with what the planner needs to know of functions.
+SQL is stored as text, and topics with their schemas. Python code stays in files,
+so only its digests are stored, with what the planner needs to know of functions.
 """
 
 import json
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from itertools import batched
 from typing import Any, Self
 
 from fluvial.base.formats.versions import DECLARATIONS
 from fluvial.base.transport.deployment import DeploymentRecord, open_worker_records, read_deployment_topic
-from fluvial.errors import TransportError
+from fluvial.errors import PipelineError, TransportError
 from fluvial.settings import Settings
-from fluvial.stream_apps.declare.declaration import SqlSource, needs_python
+from fluvial.stream_apps.declare.declaration import SqlSource
+from fluvial.stream_apps.declare.external import External
 from fluvial.stream_apps.declare.sql.functions import FunctionOutline
+from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.loading import decode_sql, list_own_declarations, list_python_files
-from fluvial.stream_apps.plan.views.step import TableStep
+from fluvial.stream_apps.plan.loading import decode_sql, list_python_files
 
 # The compressed text is split into parts below Kafka's usual limit for a record. One transaction writes them all.
 PART_CHARACTERS = 500_000
@@ -33,9 +35,8 @@ class AppliedDeclarations:
     """What a deployment runs.
 
     Attributes:
-        sql: the texts of its SQL files, and those that Python has passed to `Declaration.from_sql`.
-        python_tables: the digests of the tables that Python declares in another way, such as the topics of pipelines.
-        needs_python: whether services cannot even plan it without the Python files.
+        sql: the texts of its SQL files, including the shipped ones, and those that Python has supplied.
+        topics: those that Python declares, and ``schemas`` their Avro schemas.
         python_files: their texts by name. Only snapshots need them, so a deployment without a storage has none.
         is_followed: whether `fluvial apply` has seen all running workers follow them.
         replaced: until then, the declarations that gateways go on using. A worker would drop the values of a new column.
@@ -43,8 +44,8 @@ class AppliedDeclarations:
 
     sql: tuple[SqlSource, ...] = ()
     functions: tuple[FunctionOutline, ...] = ()
-    python_tables: Mapping[str, str] = field(default_factory=dict)
-    needs_python: bool = False
+    topics: tuple[Topic, ...] = ()
+    schemas: tuple[dict[str, Any], ...] = ()
     python_files: Mapping[str, str] = field(default_factory=dict)
     is_followed: bool = True
     replaced: Self | None = None
@@ -65,23 +66,45 @@ class AppliedDeclarations:
 
     def _summarize(self) -> tuple[object, ...]:
         texts = sorted(source.lines for source in self.sql)
-        return texts, set(self.functions), self.python_tables, self.needs_python, sorted(self.python_files.values())
+        return (
+            texts,
+            set(self.functions),
+            describe_topics(self.topics, self.schemas),
+            sorted(self.python_files.values()),
+        )
+
+
+def describe_topics(topics: Iterable[Topic], schemas: Iterable[Mapping[str, Any]]) -> set[str]:
+    """Return texts that are equal for declared and stored topics, although JSON turns tuples into lists."""
+    return {json.dumps(one, sort_keys=True) for one in (*map(asdict, topics), *schemas)}
+
+
+def list_topics(catalog: Catalog) -> tuple[tuple[Topic, ...], tuple[dict[str, Any], ...]]:
+    """Return the topics that Python declares, and their schemas."""
+    topics = tuple(topic for declaration in catalog.declarations for topic in declaration.topics)
+    return topics, tuple(catalog.schema_of(topic.name) for topic in topics)
 
 
 def describe_declarations(settings: Settings, catalog: Catalog) -> AppliedDeclarations:
-    """Return what is stored for a catalog. It reads the Python files."""
-    declarations = list_own_declarations(catalog)
-    sql_tables = {table.name for one in declarations if one.sql for table in one.tables}
+    """Return what is stored for a catalog. It reads the Python files.
+
+    Raises:
+        PipelineError: a statement has no text that could be stored.
+    """
+    for statement in (
+        own for one in catalog.declarations if not one.sql for own in (*one.tables, *one.views, *one.macros)
+    ):
+        raise PipelineError(
+            f"{statement.name} cannot be deployed, because its declaration does not have its SQL text",
+            hint="use the result of Declaration.from_sql unchanged, beside a separate Declaration for everything else",
+        )
+    topics, schemas = list_topics(catalog)
     paths = list_python_files(settings) if settings.storage.url else []
     return AppliedDeclarations(
-        sql=tuple(one.sql for one in declarations if one.sql),
+        sql=tuple(one.sql for one in catalog.declarations if one.sql),
         functions=tuple(function.outline for function in catalog.functions),
-        python_tables={
-            name: TableStep(table).declaration_digest
-            for name, table in catalog.tables.items()
-            if name not in sql_tables
-        },
-        needs_python=any(map(needs_python, declarations)),
+        topics=topics,
+        schemas=schemas,
         python_files={
             str(path): path.read_bytes().decode(errors="surrogateescape") for path in paths if path.is_file()
         },
@@ -152,5 +175,9 @@ def _decode(document: Mapping[str, Any]) -> AppliedDeclarations:
         functions=tuple(
             FunctionOutline(**one | {"parameters": tuple(one["parameters"])}) for one in document["functions"]
         ),
+        topics=tuple(
+            Topic(**one | {"source": one["source"] and External(**one["source"])}) for one in document["topics"]
+        ),
+        schemas=tuple(document["schemas"]),
         replaced=document["replaced"] and _decode(document["replaced"]),
     )

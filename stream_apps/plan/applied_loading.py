@@ -12,13 +12,19 @@ from pathlib import Path
 from fluvial.base.transport.connection import accepts_connections
 from fluvial.errors import FluvialError, TransportError
 from fluvial.settings import Settings
-from fluvial.stream_apps.declare.declaration import Declaration, SqlSource, needs_python, parse_sql
+from fluvial.stream_apps.declare.declaration import Declaration, SqlSource, parse_sql, translate_declarations
 from fluvial.stream_apps.declare.sql.functions import MissingFunction
-from fluvial.stream_apps.plan.applied import AppliedDeclarations, list_sql_sources, read_applied, read_applied_files
+from fluvial.stream_apps.plan.applied import (
+    AppliedDeclarations,
+    describe_topics,
+    list_sql_sources,
+    list_topics,
+    read_applied,
+    read_applied_files,
+)
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import (
     Declared,
-    list_own_declarations,
     list_python_names,
     list_sql_files,
     load_declaration,
@@ -26,6 +32,8 @@ from fluvial.stream_apps.plan.loading import (
     read_files,
     read_sql_file,
 )
+from fluvial.stream_apps.plan.upgrade import GENERATED_FILE
+from fluvial.stream_apps.plan.upgrade.conversion_record import list_generated_sources
 
 log = logging.getLogger(__name__)
 
@@ -71,37 +79,64 @@ def read_proposed_declarations(settings: Settings) -> Declared:
         return with_sql(declared, list_sql_sources(read_applied_files(settings)))
     names = {function.name for one in declared.declarations for function in one.functions}
     stand_ins = [MissingFunction(outline) for outline in applied.functions if outline.name not in names]
-    missing = [Declaration(functions=stand_ins)] if stand_ins else []
-    return with_sql(replace(declared, declarations=(*declared.declarations, *missing)), applied.sql)
+    kept = Declaration(topics=applied.topics, schemas=applied.schemas, functions=stand_ins)
+    # The settings choose the shipped applications again, so that they follow the installed release.
+    sources = [source for source in applied.sql if source.origin != "shipped"]
+    return with_sql(replace(declared, declarations=(*declared.declarations, kept)), sources)
 
 
 def load_proposed_catalog(settings: Settings) -> Catalog:
-    """Return the graph of `read_proposed_declarations`. Raises like `load_catalog`."""
-    return plan_declarations(settings, read_proposed_declarations(settings))
+    """Return the graph of `read_proposed_declarations`, with any SQL that an upgrade has generated. Raises like `load_catalog`."""
+    declared = read_proposed_declarations(settings)
+    if accepts_connections(settings.kafka):
+        applied = read_applied(settings)
+        declared = with_generated_sql(declared, list_generated_sources(settings, applied.sql if applied else ()))
+    return plan_declarations(settings, declared)
+
+
+def with_generated_sql(declared: Declared, sources: Sequence[SqlSource]) -> Declared:
+    """Return some declarations with the SQL that an upgrade has generated, in the place of any earlier version of it."""
+    own = tuple(one for one in declared.declarations if not (sources and one.sql and one.sql.file == GENERATED_FILE))
+    return with_sql(replace(declared, declarations=own), sources)
 
 
 def with_sql(declared: Declared, sources: Sequence[SqlSource]) -> Declared:
     """Return some declarations and the statements of further texts."""
-    is_only_sql = declared.is_only_sql or (bool(sources) and declared.has_only_functions)
-    declarations = (*declared.declarations, *map(parse_sql, sources))
-    return replace(declared, declarations=declarations, is_only_sql=is_only_sql)
+    return replace(declared, declarations=(*declared.declarations, *map(parse_sql, sources)))
 
 
 def combine_with_files(settings: Settings, applied: AppliedDeclarations) -> Declared:
     """Return applied declarations with the Python files that the settings name, and note which files differ from them."""
-    local: list[Declaration] = []
+    local: dict[str, Declaration] = {}
     unapplied_files = [path.name for path in list_sql_files(settings) if not _has_applied_text(applied, path)]
     for name in list_python_names(settings):
         try:
-            local.append(load_declaration(name))
+            local[name] = load_declaration(name)
         except Exception:  # the user's code may raise anything
-            if applied.needs_python:
-                raise
             log.debug("cannot load %s", name, exc_info=True)
             unapplied_files.append(Path(name).name)
-        else:
-            unapplied_files += [] if is_applied(applied, local[-1]) else [Path(name).name]
-    return replace(_combine(applied, local), unapplied_files=tuple(unapplied_files))
+    translated = _translate_files(applied, list(local.values()))
+    is_translation_applied = translated is not None and all(is_applied(applied, one) for one in translated)
+    unapplied_files += [
+        Path(name).name
+        for name, declaration in local.items()
+        if not is_applied(applied, declaration) or (declaration.needs_translation and not is_translation_applied)
+    ]
+    combined = _combine(applied, [*local.values(), *(translated or ())])
+    return replace(combined, unapplied_files=tuple(unapplied_files))
+
+
+def _translate_files(applied: AppliedDeclarations, local: Sequence[Declaration]) -> list[Declaration] | None:
+    """Return what the translation adds to some declarations, which includes functions; None if it fails."""
+    if not any(declaration.needs_translation for declaration in local):
+        return []
+    deployed = [parse_sql(source) for source in applied.sql if source.origin != "translated"]
+    given = [*deployed, *(declaration for declaration in local if not declaration.sql)]
+    try:
+        return translate_declarations(given)[0][len(given) :]
+    except FluvialError:
+        log.debug("cannot translate the Python files", exc_info=True)
+        return None
 
 
 def adopt_applied(settings: Settings, catalog: Catalog, applied: AppliedDeclarations | None) -> Catalog:
@@ -113,23 +148,29 @@ def adopt_applied(settings: Settings, catalog: Catalog, applied: AppliedDeclarat
         return catalog
     texts = sorted(one.sql.lines for one in catalog.declarations if one.sql)
     has_same_sql = texts == sorted(source.lines for source in applied.sql)
-    if has_same_sql and {function.outline for function in catalog.functions} == set(applied.functions):
-        return catalog.with_table_digests(applied.python_tables)
-    return plan_declarations(settings, _combine(applied, list_own_declarations(catalog)))
+    has_same_topics = describe_topics(*list_topics(catalog)) == describe_topics(applied.topics, applied.schemas)
+    if (
+        has_same_sql
+        and has_same_topics
+        and {function.outline for function in catalog.functions} == set(applied.functions)
+    ):
+        return catalog
+    return plan_declarations(settings, _combine(applied, catalog.declarations))
 
 
 def is_applied(applied: AppliedDeclarations, declaration: Declaration) -> bool:
-    """Return whether the SQL and the functions of a declaration are among the applied ones."""
+    """Return whether the SQL, the topics and the functions of a declaration are among the applied ones."""
     has_sql = declaration.sql is None or any(source.lines == declaration.sql.lines for source in applied.sql)
-    return has_sql and {function.outline for function in declaration.functions} <= set(applied.functions)
+    topics = describe_topics(declaration.topics, declaration.schemas if declaration.topics else ())
+    has_functions = {function.outline for function in declaration.functions} <= set(applied.functions)
+    return has_sql and has_functions and topics <= describe_topics(applied.topics, applied.schemas)
 
 
 def _combine(applied: AppliedDeclarations, local: Sequence[Declaration]) -> Declared:
     present = {function.outline: function for one in local for function in one.functions}
     functions = [present.get(outline) or MissingFunction(outline) for outline in applied.functions]
-    declarations = [replace(one, functions=()) for one in local if needs_python(one)]
-    declarations += [Declaration(functions=functions)] if functions else []
-    return with_sql(Declared(tuple(declarations), table_digests=applied.python_tables), applied.sql)
+    python = Declaration(topics=applied.topics, schemas=applied.schemas, functions=functions)
+    return with_sql(Declared((python,), is_complete=True), applied.sql)
 
 
 def _has_applied_text(applied: AppliedDeclarations, path: Path) -> bool:

@@ -8,21 +8,13 @@ from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """The digest of a declaration, and those of other states that it continues.
-
-    Attributes:
-        digest: its own.
-        released: the digest of its repr, which the oldest checkpoints of pipelines have.
-        without_identity: that of the same pipeline before it got an identity with ``identity_ms`` (R36).
-    """
+    """The digest of a declaration."""
 
     digest: str
-    released: str = ""
-    without_identity: str = ""
 
     def matches(self, stored: str) -> bool:
         """Return whether a checkpoint with this digest was made by the declaration."""
-        return stored in (*list_stored_forms(self.digest), self.released, *list_stored_forms(self.without_identity))
+        return stored in list_stored_forms(self.digest)
 
 
 def digest_text(text: str) -> str:

@@ -1,4 +1,4 @@
-"""The catalog: all topics, schemas and pipelines of a deployment, as `fluvial.stream_apps.plan.planner` derives them."""
+"""The catalog: all topics, schemas, tables and views of a deployment, as `fluvial.stream_apps.plan.planner` derives them."""
 
 from collections.abc import Collection, Mapping, Sequence
 from copy import copy
@@ -6,29 +6,24 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
 
-from fluvial.base.facets import Facet
 from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.formats.division import PACK_SCHEMA, Division, is_task_topic, remove_division_number
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC
-from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.declaration import Declaration, translate_declarations
 from fluvial.stream_apps.declare.sql.definitions import Macro, SavedQuery, SqlTable
 from fluvial.stream_apps.declare.sql.functions import MissingFunction
-from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
-from fluvial.stream_apps.plan.drafts import IsDeployed, Late, Workload
-from fluvial.stream_apps.plan.engine import PlanFacet
-from fluvial.stream_apps.plan.lineage import select_pipelines
-from fluvial.stream_apps.plan.outlines import PipelineOutline, UnitOutline
-from fluvial.stream_apps.plan.plans import TopicPlan, plan_workload
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, SOURCE_SUFFIX, Topic
+from fluvial.stream_apps.plan.drafts import GraphDraft
+from fluvial.stream_apps.plan.planner import GRAPH_PASSES
+from fluvial.stream_apps.plan.plans import TopicPlan, plan_topics
 from fluvial.stream_apps.plan.results import ResultTable
 from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.plan.views.result_table import ViewResult
-from fluvial.stream_apps.plan.views.step import TableStep
 
-Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter", "lookup"]
+Role = Literal["events", "rekeyed", "results", "alerts", "dead-letter"]
 
-LATE_EVENT = "fluvial.LateEvent"
 DEAD_LETTER = "fluvial.DeadLetter"
 
 
@@ -50,7 +45,7 @@ class Catalog:
     """The checked graph of one deployment. Its topics have their full names: ``kafka`` may define a prefix.
 
     Attributes:
-        engine: its pipelines, lookups and alert rules.
+        declarations: the given ones, with SQL in place of what Python declares.
         event_topics: the topics to which producers publish, by name.
         tables: what views can read, by name.
         views: the planned materialized views.
@@ -58,7 +53,6 @@ class Catalog:
         functions: the Python functions that SQL can call.
         notices: all warnings about the declarations.
         division: the one whose topics its tables and views use.
-        table_digests: the applied digests of the tables that Python declares, by name.
         unapplied_files: the files that differ from it, if it has the applied declarations.
 
     Raises:
@@ -66,30 +60,20 @@ class Catalog:
         SchemaError: they do not match their Avro files.
     """
 
-    def __init__(
-        self,
-        declarations: Sequence[Declaration],
-        kafka: KafkaSettings | None = None,
-        retention_days: int = 0,
-        is_deployed: IsDeployed = lambda _: False,
-        *,
-        late: Late = "declared",
-    ) -> None:
-        """Plan the declarations.
-
-        See `IsDeployed` for ``is_deployed``; ``late`` applies to all pipelines.
-        """
-        self.declarations = tuple(declarations)
+    def __init__(self, declarations: Sequence[Declaration], kafka: KafkaSettings | None = None) -> None:
+        translated, notices = translate_declarations(declarations)
+        self.declarations = tuple(translated)
         self.kafka = kafka or KafkaSettings()
-        has_pipelines = any(one.pipelines or one.alerts or one.lookups for one in self.declarations)
-        planner = PlanFacet.load() if has_pipelines else PlanFacet()
-        graph = planner.plan(self.declarations, self.kafka, retention_days, is_deployed, late)
+        graph = GraphDraft(self.declarations, self.kafka)
+        for name, own_notices in notices.items():
+            graph.add_notices([name], own_notices)
+        for run_pass in GRAPH_PASSES:
+            run_pass(graph)
         for topic in filter(is_task_topic, graph.schemas):
             raise PipelineError(
                 f"topic {topic}: names that end in .fluvial-tasks.NUMBER are reserved for the task topics of tables",
                 hint="choose another name; with source=External(…), it can be a copy of that topic",
             )
-        self.engine = graph.engine
         self.event_topics: Mapping[str, Topic] = graph.event_topics
         self.tables: Mapping[str, SqlTable] = graph.tables
         self.views = tuple(graph.views.values())
@@ -99,14 +83,9 @@ class Catalog:
         self.notices = tuple(graph.notices)
         self._notice_subjects = graph.notices
         self.division = Division()
-        self.table_digests: Mapping[str, str] = {}
         self.unapplied_files: tuple[str, ...] = ()
         self._schemas = graph.schemas
         self._newest: Catalog | None = None
-
-    def load_facet[FacetT: Facet](self, kind: type[FacetT]) -> FacetT:
-        """Return the engine's implementation of a facet, or the default one if nothing is declared for the engine."""
-        return self.engine.load_facet(kind)
 
     @property
     def newest(self) -> "Catalog":
@@ -137,15 +116,6 @@ class Catalog:
         catalog._schemas |= {table.task_topic: self._schemas[table.topic] for table in catalog.tables.values()}
         return catalog
 
-    def with_table_digests(self, digests: Mapping[str, str]) -> "Catalog":
-        """Return itself with other ``table_digests``."""
-        if digests == self.table_digests:
-            return self
-        catalog = self._copy()
-        catalog.table_digests = digests
-        catalog._newest = self._newest and self._newest.with_table_digests(digests)
-        return catalog
-
     def with_unapplied_files(self, names: tuple[str, ...]) -> "Catalog":
         """Return itself with other ``unapplied_files``."""
         catalog = self._copy() if names else self
@@ -162,18 +132,10 @@ class Catalog:
 
     @cached_property
     def unavailable(self) -> Mapping[str, str]:
-        """Why this process cannot run some views and tables, by the names of their steps: it lacks their applied Python code."""
+        """Why this process cannot run some views, by name: it lacks their applied Python code."""
         missing = {one.stored_name: one.problem for one in self.functions if isinstance(one, MissingFunction)}
         calling = self.views if missing else ()
-        reasons = {
-            view.name: missing[name] for view in calling for name in view.stored_function_names if name in missing
-        }
-        steps = (TableStep(table) for name, table in self.tables.items() if name in self.table_digests)
-        return reasons | {
-            step.name: "the Python files of this machine declare it differently than the deployment"
-            for step in steps
-            if step.declaration_digest != self.table_digests[step.table.name]
-        }
+        return {view.name: missing[name] for view in calling for name in view.stored_function_names if name in missing}
 
     @property
     def shuffle_topic(self) -> str:
@@ -195,67 +157,60 @@ class Catalog:
                 vars(catalog).pop(name, None)
         return catalog
 
-    def select(self, names: str) -> tuple[PipelineOutline, ...]:
-        """Return the named pipelines (comma separated; empty: all) and those that feed them.
+    def check_names(self, names: str) -> None:
+        """Check the names of tables and views, which are separated by commas. An empty text stands for all.
 
         Raises:
             PipelineError: a name is unknown.
         """
-        for name in names.split(","):
-            if saved := self.saved_views.get(name.strip().lower()):
+        known = sorted([*(view.name for view in self.views), *self.tables])
+        for name in filter(None, map(str.strip, names.split(","))):
+            if saved := self.saved_views.get(name.lower()):
                 raise PipelineError(
                     f"{saved.name} is a saved query, which has no table and which no worker runs",
                     hint=f'name a materialized view, or read it with fluvial sql "FROM {saved.name}"',
                 )
-        return select_pipelines(self.engine.pipelines, names, [*(view.name for view in self.views), *self.tables])
-
-    def select_units(self, names: str) -> Mapping[str, UnitOutline]:
-        """Return the units of the pipelines of `select` by name, each after those that it reads."""
-        return self.engine.list_units(self.select(names))
+            if name not in known:
+                raise PipelineError(f"unknown table or view {name!r}", hint=f"declared are: {', '.join(known)}")
 
     def select_views(self, names: str) -> tuple[PlannedView, ...]:
-        """Return the views among the names that `select` takes."""
+        """Return the views among the names that `check_names` takes."""
         requested = {name.strip() for name in names.split(",")} - {""}
         return tuple(view for view in self.views if view.name in requested or not requested)
 
     def select_tables(self, names: str) -> tuple[SqlTable, ...]:
-        """Return the tables among the names that `select` takes, and those that the views among them read."""
+        """Return the tables among the names that `check_names` takes, and those that the views among them read."""
         requested = {name.strip() for name in names.split(",")} - {""}
         read_by_views = {name for view in self.select_views(names) for name in view.tables}
         return tuple(table for name, table in self.tables.items() if not requested or name in requested | read_by_views)
 
     def select_notices(self, names: Collection[str]) -> list[str]:
-        """Return the warnings about some tables, views and pipelines."""
+        """Return the warnings about some tables and views."""
         return [notice for notice, subjects in self._notice_subjects.items() if not subjects.isdisjoint(names)]
 
     def select_results(self, names: str = "") -> tuple[ResultTable, ...]:
-        """Return the producers of tables and result topics: the pipelines of `select`, and then the views."""
-        selected = [one.name for one in self.select(names)] + [view.name for view in self.select_views(names)]
-        return tuple(self.results[name] for name in selected)
+        """Return the tables of the views among some names. Raises like `check_names`."""
+        self.check_names(names)
+        return tuple(self.results[view.name] for view in self.select_views(names))
 
     @cached_property
     def results(self) -> Mapping[str, ResultTable]:
-        """The tables of all pipelines and views, by name."""
-        tables = self.engine.list_results(self._schemas)
-        return {table.name: table for table in (*tables, *map(ViewResult, self.views))}
+        """The tables of all views, by name."""
+        return {view.name: ViewResult(view) for view in self.views}
 
     @cached_property
     def alert_sources(self) -> Mapping[str, str]:
-        """The pipeline or view of each rule, by its name. A view that is an alert is a rule of the same name."""
-        of_views = {view.name: view.name for view in self.views if view.declared.alert}
-        return {rule.name: rule.pipeline for rule in self.engine.alerts} | of_views
+        """The name of each alert view, by its rule."""
+        return {view.declared.rule_name: view.name for view in self.views if view.declared.alert}
 
     def plans(self, names: str = "") -> dict[str, TopicPlan]:
-        """Return how a worker that runs these pipelines (see `select`) processes each topic."""
-        return self.plans_with(self.select(names), names)
-
-    def plans_with(self, pipelines: Sequence[PipelineOutline], names: str = "") -> dict[str, TopicPlan]:
-        """Like `plans`, with these pipelines beside the named tables and views."""
+        """Return how a worker that runs some tables and views processes each topic. Raises like `check_names`."""
+        self.check_names(names)
         tables = [(table, self.event_topics[table.topic].event_time) for table in self.select_tables(names)]
-        return plan_workload(Workload(self.engine, pipelines, self.select_views(names), tables))
+        return plan_topics(tables, self.select_views(names))
 
     def external_topics(self, names: str = "") -> tuple[Topic, ...]:
-        """Return the event topics with a ``source`` that these pipelines (see `select`) read."""
+        """Return the event topics with a ``source`` that some tables and views read."""
         origins = {plan.origin_topic for plan in self.plans(names).values()}
         return tuple(topic for name, topic in self.event_topics.items() if topic.source and name in origins)
 
@@ -268,7 +223,7 @@ class Catalog:
     def event_schemas(self) -> Mapping[str, dict[str, Any]]:
         """The Avro schema of every topic that a worker reads, by topic."""
         of_views = [topic for view in self.views for topic in view.topics.values()]
-        topics = dict.fromkeys([*self._windowed_topics, *self.event_topics, *of_views])
+        topics = dict.fromkeys([*self.event_topics, *of_views])
         return {topic: self._schemas[topic] for topic in topics} | dict.fromkeys(self.routed_tables, PACK_SCHEMA)
 
     @property
@@ -283,7 +238,7 @@ class Catalog:
 
     @cached_property
     def topics(self) -> tuple[KafkaTopic, ...]:
-        """All topics: events, rekeyed, results, alerts if there are rules, late events, dead letters, and lookups."""
+        """All topics: events, repartitioned rows, results, alerts if there are rules, and dead letters."""
         topics = [
             KafkaTopic(name, "events" if name in self.event_topics else "rekeyed", schema)
             for name, schema in self.event_schemas.items()
@@ -292,33 +247,18 @@ class Catalog:
         topics += (
             [KafkaTopic(self.kafka.topic(ALERTS_TOPIC), "alerts", load_schema(ALERT))] if self.alert_sources else []
         )
-        late = [KafkaTopic(name + LATE_SUFFIX, "late", load_schema(LATE_EVENT)) for name in self._windowed_topics]
         names = [remove_division_number(topic.name) for topic in topics if topic.name not in self.routed_tables]
         names += [name + SOURCE_SUFFIX for name, topic in self.event_topics.items() if topic.source]
         dead = [KafkaTopic(name + DEAD_LETTER_SUFFIX, "dead-letter", load_schema(DEAD_LETTER)) for name in names]
-        lookups = [
-            KafkaTopic(self.kafka.topic(t.topic), "lookup", self.schema_of(t.topic))
-            for t in self.engine.lookups.values()
-        ]
-        return (*topics, *late, *dead, *lookups)
+        return (*topics, *dead)
 
     @property
     def topics_of_all_versions(self) -> tuple[KafkaTopic, ...]:
         """The `topics` that exist with any plan of the views."""
         return tuple({topic.name: topic for topic in (*self.newest.topics, *self.original.topics)}.values())
 
-    @property
-    def _windowed_topics(self) -> list[str]:
-        """The topics in which events can be late: those of windows and of joins."""
-        return list(dict.fromkeys(topic for p in self.engine.pipelines for topic in p.copy_topics or (p.source,)))
-
-    def has_pipelines_on(self, topic: str) -> bool:
-        """Return whether anything but tables and views reads a topic."""
-        plan = self.plans().get(topic)
-        return plan is not None and len(plan.steps) > len(plan.tables) + len(plan.views)
-
     def schema_of(self, topic: str) -> dict[str, Any]:
-        """Return the Avro schema of an event, rekeyed, result or lookup topic. For a task topic, that of the packed records.
+        """Return the Avro schema of a topic of events, repartitioned rows or results. For a task topic, that of the packed records.
 
         Raises:
             SchemaError: the graph has no such topic.
@@ -326,7 +266,7 @@ class Catalog:
         topic = self.kafka.topic(topic)
         if topic not in self._schemas:
             raise SchemaError(
-                f"no table or pipeline declares the events of {topic}",
+                f"no table declares the events of {topic}",
                 hint=f"use one of {', '.join(self.event_topics)}, or declare it with CREATE TABLE",
             )
         return self._schemas[topic]

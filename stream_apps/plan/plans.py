@@ -1,15 +1,13 @@
-"""What workers do with each topic, for some of the pipelines of a `fluvial.stream_apps.plan.graph.Catalog`."""
+"""What workers do with each topic, for some of the tables and views of a `fluvial.stream_apps.plan.graph.Catalog`."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
 from fluvial.base.formats.division import remove_division_number
-from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.stream_apps.plan.copy_names import letter_topic
-from fluvial.stream_apps.plan.drafts import Placement, Workload
-from fluvial.stream_apps.plan.outlines import PipelineOutline
-from fluvial.stream_apps.plan.planner import STEP_PASSES
 from fluvial.stream_apps.plan.steps import Step
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep, ViewStep
@@ -22,7 +20,7 @@ class TopicPlan:
     Attributes:
         topic: its full name.
         event_time: the field with the time of its events.
-        upstream_topics: the topics whose partitions write to it, if it is rekeyed: one, or the left and right side of a join.
+        upstream_topics: the topics whose partitions write to it, if it is a shuffle topic.
         steps: those that read its records, in the order in which they run.
     """
 
@@ -30,11 +28,6 @@ class TopicPlan:
     event_time: str
     upstream_topics: tuple[str, ...]
     steps: tuple[Step, ...]
-
-    @cached_property
-    def pipelines(self) -> tuple[PipelineOutline, ...]:
-        """The pipelines that aggregate its events."""
-        return tuple(pipeline for step in self.steps if (pipeline := step.windowed_pipeline))
 
     @cached_property
     def views(self) -> tuple[PlannedView, ...]:
@@ -63,19 +56,9 @@ class TopicPlan:
         return [step.name for step in self.steps if isinstance(step, TableStep | ViewStep)]
 
     @property
-    def needs_ticks(self) -> bool:
-        """Whether it is an event topic whose time must advance without events."""
-        return self.upstream is None and any(step.needs_ticks for step in self.steps)
-
-    @cached_property
-    def is_joined(self) -> bool:
-        """Whether it has the copies of both sides of a join."""
-        return any(step.joins_sides for step in self.steps)
-
-    @property
     def output_topics(self) -> tuple[str, ...]:
         """The `Step.output_topics` of all its steps."""
-        return tuple(topic for head in self.steps for step in (head, *head.followers) for topic in step.output_topics)
+        return tuple(topic for step in self.steps for topic in step.output_topics)
 
     @property
     def upstream(self) -> str | None:
@@ -85,11 +68,6 @@ class TopicPlan:
     def upstream_partitions(self, counts: Mapping[str, int]) -> int:
         """Return how many partitions write to it, from the partition counts of topics."""
         return sum(counts[topic] for topic in self.upstream_topics)
-
-    @property
-    def late_topic(self) -> str:
-        """The topic of late events."""
-        return self.topic + LATE_SUFFIX
 
     @property
     def dead_letter_topic(self) -> str:
@@ -103,29 +81,21 @@ class TopicPlan:
         topics.update(letter_topic(step.table.topic) for step in self.tables if step.table.source)
         return topics | {view.result_topic + DEAD_LETTER_SUFFIX for view in self.views}
 
-    @property
-    def rekeyed_topics(self) -> tuple[str, ...]:
-        """The topics to which its events and rows are copied."""
-        steps = [step for head in self.steps for step in (head, *head.followers)]
-        return tuple(topic for step in steps for topic in step.rekeyed_topics)
 
-
-def plan_workload(workload: Workload) -> dict[str, TopicPlan]:
-    """Return the plan of every topic that a workload reads, by topic."""
-    placements: dict[str, list[Placement]] = {pipeline.source: [] for pipeline in workload.pipelines}
-    writers: dict[str, list[str]] = {}
-    for place_steps in STEP_PASSES:
-        for placement in place_steps(workload):
-            placements.setdefault(placement.topic, []).append(placement)
-            for step in (placement.step, *placement.step.followers):
-                for output_topic in step.output_topics:
-                    writers.setdefault(output_topic, []).append(placement.topic)
+def plan_topics(tables: Sequence[tuple[SqlTable, str]], views: Sequence[PlannedView]) -> dict[str, TopicPlan]:
+    """Return the plan of every topic that some tables and views read, by topic. Each table has the time field of its topic."""
+    placed: list[tuple[str, str, Step]] = [(table.task_topic, time, TableStep(table)) for table, time in tables]
+    placed += [
+        (topic, view.event_times.get(place, "event_time"), ViewStep(view, place))
+        for view in views
+        for place, topic in view.topics.items()
+    ]
     return {
         topic: TopicPlan(
             topic=topic,
-            event_time=readers[-1].event_time,
-            upstream_topics=tuple(writers.get(topic, ())),
-            steps=tuple(reader.step for reader in readers),
+            event_time=time,
+            upstream_topics=tuple(writer for writer, _, step in placed if topic in step.output_topics),
+            steps=tuple(step for own_topic, _, step in placed if own_topic == topic),
         )
-        for topic, readers in placements.items()
+        for topic, time in {topic: time for topic, time, _ in placed}.items()
     }

@@ -1,4 +1,4 @@
-"""Which tables, views and pipelines depend directly on the records of a topic."""
+"""Which tables and views depend directly on the records of a topic."""
 
 from fluvial.base.formats.division import remove_division_number
 from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
@@ -13,6 +13,6 @@ def list_readers(catalog: Catalog, topic: str) -> list[str]:
 
 
 def list_waiting_readers(catalog: Catalog, topic: str) -> list[str]:
-    """Return the `list_readers` of a topic, and the view or pipeline whose rows a sink takes from it."""
+    """Return the `list_readers` of a topic, and the view whose rows a sink takes from it."""
     writers = [name for name, result in catalog.results.items() if result.result_topic == topic]
     return [*list_readers(catalog, topic), *writers]

@@ -1,4 +1,4 @@
-"""The interface through which shared code sees the table of a view or of a pipeline."""
+"""The interface through which shared code sees the table of a view."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -11,7 +11,7 @@ from fluvial.stream_apps.declare.tables import Table
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:
-    """The table that the rows of a view or pipeline need: the CQL type of each column, and the keys in order.
+    """The table that the rows of a view need: the CQL type of each column, and the keys in order.
 
     ``note`` is a sentence that readers need in its comment. With ``owns_comment``, it is the whole comment,
     apart from ``hints``: a further sentence for readers, which can change while the table keeps its rows.
@@ -41,7 +41,6 @@ class ResultTable(ABC):
         time: the column with the time of a row; empty if there is none.
         source_topics: the topics through which events reach it, those of producers first.
         routed_topics: those of them that a router reads, so that they can get more partitions.
-        has_final_rows: whether rows have the column ``final``. If not, any row can change or be deleted at any time.
         version_cql: the selectors for `read_version`.
         catalogued_ms: the times that the catalogue of series covers, if there are others that stand for null.
         indexed_bucket: the column of the time bucket, if the table has an index of buckets.
@@ -55,7 +54,6 @@ class ResultTable(ABC):
     time: str
     source_topics: list[str]
     routed_topics: tuple[str, ...] = ()
-    has_final_rows: ClassVar[bool]
     version_cql: ClassVar[str]
     catalogued_ms: ClassVar[range | None] = None
     indexed_bucket: str | None = None

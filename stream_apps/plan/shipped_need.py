@@ -1,45 +1,62 @@
-"""Decides whether SQL files are deployed with the shipped pipelines, for ``worker.shipped = "auto"``."""
+"""Decides which of the shipped applications are deployed together with a user's declarations."""
 
 import logging
 from collections.abc import Sequence
 
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.shipped import APPLICATIONS, load_shipped
 from fluvial.stream_apps.declare.sql.definitions import Macro, View
-from fluvial.stream_apps.declare.topics import SHIPPED_TABLES
 from fluvial.stream_apps.plan.deployed_subjects import HasSubject
 
 log = logging.getLogger(__name__)
 
-# Every release has shipped these. One alone could be left from a user's view of that name.
-_MARKERS = ("sensor_minute", "hashtag_minute")
 
-
-def needs_shipped(settings: Settings, declarations: Sequence[Declaration], has_subject: HasSubject) -> bool:
-    """Return whether a view or a setting names a shipped pipeline, or the deployment has them.
+def choose_shipped(
+    settings: Settings, declarations: Sequence[Declaration], has_subject: HasSubject
+) -> list[Declaration]:
+    """Return the applications that ``worker.shipped`` adds to some declarations.
 
     Raises:
         PipelineError: a view has a syntax error.
     """
+    choice = settings.worker.shipped
+    if choice != "auto":
+        chosen = [load_shipped(name) for name in APPLICATIONS if choice in (True, name)]
+        return [application for application in chosen if application not in declarations]
+    own_names = {one.name.lower() for own in declarations for one in (*own.views, *own.tables, *own.pipelines)}
+    # An editable copy replaces its application.
+    candidates = [name for name, results in APPLICATIONS.items() if own_names.isdisjoint(results)]
+    if any(declaration.sql for declaration in declarations) and not any(one.needs_translation for one in declarations):
+        used_names = _find_used_names(settings, declarations)
+        candidates = [
+            name
+            for name in candidates
+            if used_names & {*APPLICATIONS[name]} or _is_deployed(settings, name, has_subject)
+        ]
+    return list(map(load_shipped, candidates))
+
+
+def _find_used_names(settings: Settings, declarations: Sequence[Declaration]) -> set[str]:
     views = [view for declaration in declarations for view in declaration.views]
-    own_names = {view.name.lower() for view in views}
-    own_names |= {table.name.lower() for declaration in declarations for table in declaration.tables}
-    used_names = {name.strip() for name in settings.worker.pipelines.split(",")}
     macros = [macro for declaration in declarations for macro in declaration.macros]
+    used_names = {name.strip() for name in settings.worker.pipelines.split(",")}
+    results = [name for names in APPLICATIONS.values() for name in names]
     # Only a macro can assemble a name that no text contains.
-    if macros or any(name in view.select.lower() for view in views for name in SHIPPED_TABLES):
+    if macros or any(name in view.select.lower() for view in views for name in results):
         used_names |= _find_read_names(views, macros)
-    if settings.sink.raw_readings or (used_names - own_names) & SHIPPED_TABLES:
-        return True
-    if own_names.issuperset(_MARKERS):
-        return False
-    answers = [has_subject(settings.kafka.topic(f"fluvial.{name}") + "-value") for name in _MARKERS]
-    if None not in answers:
+    return used_names
+
+
+def _is_deployed(settings: Settings, application: str, has_subject: HasSubject) -> bool:
+    # One alone could be left from a user's view of that name.
+    answers = [
+        has_subject(settings.kafka.topic(f"fluvial.{name}") + "-value") for name in APPLICATIONS[application][:2]
+    ]
+    if None not in answers or "url" not in settings.registry.model_fields_set:
         return all(answers)
-    if "url" not in settings.registry.model_fields_set or own_names & SHIPPED_TABLES:
-        return False
-    # This is the safe mistake: a worker stops if their topics are missing, but it discards the state of what is not declared.
-    log.warning("the registry does not say whether the shipped pipelines are deployed: assuming so. Set worker.shipped")
+    # This is the safe mistake: without them, a plan would drop their views.
+    log.warning("the registry does not say whether %s.sql is deployed: assuming so. Set worker.shipped", application)
     return True
 
 

@@ -4,9 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.stream_apps.declare.topics import JOIN_SUFFIX, REPARTITION_SUFFIX
-
-_PLANNED_TOPIC = re.compile(rf".*fluvial\.(\w+)(?:{re.escape(REPARTITION_SUFFIX)}|{re.escape(JOIN_SUFFIX)})")
+_PLANNED_TOPIC = re.compile(r".*fluvial\.(\w+)\.(?:repartition|join)")
 
 
 def add_owners(components: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:

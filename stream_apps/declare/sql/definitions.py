@@ -228,11 +228,15 @@ class SqlTable:
 
 @dataclass(frozen=True, slots=True)
 class ViewAlert:
-    """Makes the rows of a view alerts. ``value`` and ``bound`` name the numeric columns that these report."""
+    """Makes the rows of a view alerts. ``value`` and ``bound`` name the numeric columns that these report.
+
+    ``rule`` replaces the view's name in its alerts. It is no part of the plan's digest.
+    """
 
     severity: str = "warning"
     value: str | None = None
     bound: str | None = None
+    rule: str | None = field(default=None, repr=False)
     location: Location = field(default=Location(), compare=False, repr=False)
 
 
@@ -288,6 +292,11 @@ class View:
         return replace(self, select=select, location=location, former_text=None)
 
     @property
+    def rule_name(self) -> str:
+        """The rule that its alerts name."""
+        return (self.alert and self.alert.rule) or self.name
+
+    @property
     def text(self) -> str:
         """Its query as the user has written it."""
         return self.written or self.select
@@ -307,7 +316,7 @@ class SavedQuery:
     Attributes:
         declared: its ``select`` is plain SQL.
         sources: the tables and views that it names, in lower case.
-        columns: none if it reads something that only readers have, such as the table of a pipeline.
+        columns: none if it reads something that only readers have, such as ``alerts``.
     """
 
     declared: View

@@ -55,6 +55,18 @@ def _query_built_ins() -> list[BuiltIn]:
         return [BuiltIn(*row) for row in cursor.fetchall()]
 
 
+@cache
+def list_keywords() -> frozenset[str]:
+    """Return the words that need quotes as the name of a column, in lower case."""
+    return load_or_compute(_query_keywords, "keywords")
+
+
+def _query_keywords() -> frozenset[str]:
+    with open_parser_cursor() as cursor:
+        cursor.execute("SELECT keyword_name FROM duckdb_keywords() WHERE keyword_category <> 'unreserved'")
+        return frozenset(name for (name,) in cursor.fetchall())
+
+
 def read_text(token: Token) -> str:
     """Return the value of a string literal."""
     if token.text.startswith("'"):

@@ -23,7 +23,7 @@ from fluvial.stream_apps.declare.sql.table_statements import TableStatements
 from fluvial.stream_apps.declare.sql.tokens import Cursor, Token, replace_backticks
 
 _HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
-_ALERT_OPTIONS = ("severity", "value", "bound")
+_ALERT_OPTIONS = ("severity", "value", "bound", "rule")
 _VIEW_OPTIONS = ("key", "order", "time", "bucket", "retention", "on_expiry", RENAMED_FROM, "alert", *_ALERT_OPTIONS)
 _SEVERITIES = ("info", "warning", "critical")
 # Cassandra's greatest time to live.
@@ -172,6 +172,10 @@ def _read_alert(options: dict[str, Option]) -> ViewAlert | None:
     for option in details:
         if option.name == "severity" and option.value not in _SEVERITIES:
             option.location.refuse(f"severity is {option.value!r}", suggest_name(str(option.value), _SEVERITIES))
+        if option.name == "rule" and not re.fullmatch(r"\w[\w.-]{0,63}", str(option.value), re.ASCII):
+            option.location.refuse(
+                f"rule is {option.value!r}", "use up to 64 letters, digits, dots, hyphens and underscores"
+            )
         if not isinstance(option.value, str):
             option.location.refuse(f"{option.name} is {option.value!r}", "give the name of a column of the view")
     return ViewAlert(location=alert.location, **{option.name: option.value for option in details})

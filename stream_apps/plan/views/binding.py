@@ -56,10 +56,8 @@ def _database() -> Any:
     return database
 
 
-def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], missing_hints: dict[str, str]) -> View:
+def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View]) -> View:
     """Return the view with its key spelled like its columns, and calls for the `CLOCK_WORDS`.
-
-    ``missing_hints`` explain absent columns, by name.
 
     Raises:
         PipelineError: the query or the key is invalid.
@@ -78,7 +76,7 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
                 create_stand_in(cursor, table.name, table.columns)
             for other in upstream:
                 cursor.execute(f"CREATE TEMP VIEW {quote_name(other.name)} AS {other.select}")
-            return bind_query(view, cursor, missing_hints)
+            return bind_query(view, cursor)
 
     if (bound := _valid_queries.get(inputs)) is None:
         bound = bind() if view.functions else load_or_compute(bind, inputs)
@@ -88,12 +86,12 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
     names = [column.name for column in bound.columns]
     key = None if view.key is None else tuple(find_column(name, names, view.key_location) for name in view.key)
     if view.former_text:
-        former = bind_view(view.former, tables, upstream, missing_hints)
+        former = bind_view(view.former, tables, upstream)
         view = replace(view, former_text=(former.select, former.location))
     return replace(view, select=bound.select, key=key)
 
 
-def bind_query(view: View, cursor: Any, missing_hints: dict[str, str]) -> _BoundQuery:
+def bind_query(view: View, cursor: Any) -> _BoundQuery:
     """Check the query of a view or saved query with a cursor that has all that it reads.
 
     Raises:
@@ -107,9 +105,9 @@ def bind_query(view: View, cursor: Any, missing_hints: dict[str, str]) -> _Bound
             refuse_nesting(view.select, view.location, f"view {view.name}")
         if (select := _spell_out_clock(view, str(error))) != view.select:
             view = replace(view, select=select)
-            return bind_query(view, cursor, missing_hints)
+            return bind_query(view, cursor)
         # Only this function tells the position of the error.
-        _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
+        _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view))
     check_constants(view)
     check_literals(view, _serialize_plan(cursor, view))
     return _BoundQuery(view.select, tuple(map(SqlColumn, relation.columns, map(str, relation.types), strict=True)))
@@ -138,7 +136,7 @@ def _serialize_plan(cursor: Any, view: View) -> Tree:
     return dict(parse_duckdb_json(text))
 
 
-def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) -> NoReturn:
+def _refuse(view: View, error: dict[str, Any]) -> NoReturn:
     message = restore_names(error["error_message"])
     tokens = tokenize(view.select, view.location)
     location = view.location.at_byte(view.select, int(error.get("position", 0)))
@@ -154,9 +152,7 @@ def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) ->
     rest = next((tokens[index:] for index, token in enumerate(tokens) if token.location == location), tokens)
     missing = re.search(r'(?:Referenced column|column named) "([^"]+)"', problem)
     is_unknown = missing or error.get("error_subtype") == "MISSING_ENTRY" or "is a table function" in problem
-    if missing and missing[1].lower() in missing_hints:
-        hint = missing_hints[missing[1].lower()]
-    elif is_unknown and (habit := match_habit(rest, QUERY_HABITS | NAME_HABITS)):
+    if is_unknown and (habit := match_habit(rest, QUERY_HABITS | NAME_HABITS)):
         hint = habit.hint
     elif is_unknown and error.get("type") == "Scalar Function":
         similar = restore_names(error.get("candidates", "").split(",")[0])

@@ -1,15 +1,15 @@
-"""Resolves the names that views read: tables, other views, and the topics and pipelines that are declared in Python."""
+"""Resolves the names that views read: tables, other views, and the built-in topics."""
 
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import NoReturn
 
 from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.formats.quoting import quote_name
 from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
 from fluvial.stream_apps.declare.sql.options import suggest_name
+from fluvial.stream_apps.declare.topic_tables import sql_name, topic_table
 from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS
 from fluvial.stream_apps.plan.drafts import GraphDraft
 from fluvial.stream_apps.plan.views.binding import bind_view
@@ -17,7 +17,6 @@ from fluvial.stream_apps.plan.views.complexity import naming_reader
 from fluvial.stream_apps.plan.views.references import Reference, find_references
 from fluvial.stream_apps.plan.views.refusals import IMPORT_HINT
 from fluvial.stream_apps.plan.views.refused_views import ViewCycleError
-from fluvial.stream_apps.plan.views.table_schemas import sql_name, topic_table
 
 _FILE = re.compile(r"/|\.(csv|tsv|parquet|\w*json\w*|gz|xlsx|\w*db)$")
 
@@ -42,7 +41,6 @@ def list_source_columns(graph: GraphDraft) -> dict[str, list[str]]:
     """Return the columns of all that views can read besides each other, by name. All names are in lower case."""
     schemas = {topic.name: load_schema(topic.event) for topic in SHIPPED_TOPICS}
     schemas |= {topic.removeprefix(graph.kafka.topic_prefix): graph.schemas[topic] for topic in graph.event_topics}
-    schemas |= {pipeline.name: graph.schemas[pipeline.result_topic] for pipeline in graph.engine.pipelines}
     columns = {sql_name(name): [one["name"] for one in schema["fields"]] for name, schema in schemas.items()}
     columns |= {name: [column.name for column in table.columns] for name, table in graph.tables.items()}
     return {name.lower(): [column.lower() for column in own] for name, own in columns.items()}
@@ -58,11 +56,8 @@ class ViewResolver:
         self._graph = graph
         self._declared: dict[str, SqlTable | View] = {one.name.lower(): one for one in graph.tables.values()}
         self._declared |= {view.name.lower(): view for view in views}
-        self._pipelines = {pipeline.name.lower(): pipeline for pipeline in graph.engine.pipelines}
         self._topics = {graph.kafka.topic(topic.name): topic for topic in SHIPPED_TOPICS} | graph.event_topics
         self._resolved: dict[str, ResolvedView] = {}
-        # By pipeline and column: why its query lacks the column.
-        self._missing_hints: dict[str, dict[str, str]] = {}
 
     def resolve(self, view: View, readers: tuple[str, ...] = ()) -> ResolvedView:
         """Check a view, after those that it reads. ``readers`` are the views that wait for it.
@@ -75,7 +70,6 @@ class ViewResolver:
         readers = (*readers, view.name)
         tables: dict[str, SqlTable] = {}
         upstream: dict[str, View] = {}
-        missing_hints: dict[str, str] = {}
         for reference in find_references(view.former):  # it names the views that `select` has copied
             source = self.find(reference)
             if isinstance(source, SqlTable):
@@ -87,9 +81,8 @@ class ViewResolver:
                 other = self.resolve(source, readers)
             tables |= {table.name: table for table in other.tables}
             upstream |= {one.name: one for one in (*other.upstream, other.view)}
-            missing_hints |= self._missing_hints.get(source.name, {})
         view = replace(view, functions=tuple(self._graph.functions.values()))
-        bound = bind_view(view, list(tables.values()), list(upstream.values()), missing_hints)
+        bound = bind_view(view, list(tables.values()), list(upstream.values()))
         self._resolved[view.name] = ResolvedView(bound, tuple(tables.values()), tuple(upstream.values()))
         return self._resolved[view.name]
 
@@ -100,9 +93,6 @@ class ViewResolver:
             self._refuse_unknown(reference)
         if name in self._declared:
             return self._declared[name]
-        if translation := self._graph.translate_name(reference, partial(self._add_topic, reference=reference)):
-            self._missing_hints[translation.view.name] = translation.missing_hints
-            return translation.view
         topics = [topic for topic in self._topics if self._table_name(topic).lower() == sql_name(name)]
         if not topics:
             self._refuse_unknown(reference)
@@ -122,7 +112,7 @@ class ViewResolver:
             if table.topic == topic:
                 return table
         name = self._table_name(topic)
-        if name.lower() in self._declared.keys() | self._pipelines.keys():
+        if name.lower() in self._declared:
             reference.location.refuse(f"topic {topic} is {name} in SQL, but that name is taken", "rename one")
         if topic not in graph.event_topics:
             graph.event_topics[topic] = replace(self._topics[topic], name=topic)
@@ -133,5 +123,5 @@ class ViewResolver:
     def _refuse_unknown(self, reference: Reference) -> NoReturn:
         if _FILE.search(reference.name.lower()):
             reference.location.refuse(f"a view cannot read the file {reference.name}", IMPORT_HINT)
-        names = [*(one.name for one in self._declared.values()), *map(self._table_name, self._topics), *self._pipelines]
+        names = [*(one.name for one in self._declared.values()), *map(self._table_name, self._topics)]
         reference.location.refuse(f"no table or view {reference.name} is declared", suggest_name(reference.name, names))

@@ -20,7 +20,6 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 class ViewResult(ResultTable):
     """Its records have their bucket, so that is an ordinary part of the partition key."""
 
-    has_final_rows = False
     version_cql = f"WRITETIME({EXACT})"
     catalogued_ms = CATALOGUED_MS
 

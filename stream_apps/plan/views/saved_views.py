@@ -65,8 +65,6 @@ class _SavedChecker:
         self._saved: dict[str, SavedQuery] = {}
         self._stand_ins: set[str] = set()
         self._unbound_functions = {"fill_gaps"}
-        pipelines = [name for pipeline in graph.engine.pipelines for name in (pipeline.name, pipeline.table.name)]
-        self._readers_tables = {name.lower() for name in (*pipelines, *graph.engine.lookups)}
 
     def check_view(self, view: View, readers: tuple[str, ...] = ()) -> SavedQuery:
         """Return a saved query with what it reads. ``readers`` are those that wait for it."""
@@ -76,7 +74,7 @@ class _SavedChecker:
                 references = find_references(view)
                 is_created = [self._create_source(reference, (*readers, view.name)) for reference in references]
                 can_bind = all(is_created) and self._unbound_functions.isdisjoint(find_called_names([view.select]))
-                columns = bind_query(view, self._cursor, {}).columns if can_bind else ()
+                columns = bind_query(view, self._cursor).columns if can_bind else ()
             sources = dict.fromkeys(reference.name.lower() for reference in references)
             self._saved[view.name] = SavedQuery(view, tuple(sources), columns)
         return self._saved[view.name]
@@ -127,7 +125,7 @@ class _SavedChecker:
         if view:  # unless it was refused
             return view.name in self._graph.views and self._create_stand_in(name, self._graph.views[view.name].columns)
         is_table = any(name == table.lower() for table in self._graph.tables)
-        if not is_table and (name in self._readers_tables or _READERS_TABLE.fullmatch(name)):
+        if not is_table and _READERS_TABLE.fullmatch(name):
             return False
         source = self._resolver.find(reference)
         if isinstance(source, SqlTable):

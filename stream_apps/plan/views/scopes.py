@@ -4,10 +4,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from fluvial.stream_apps.declare.topic_tables import sql_name
 from fluvial.stream_apps.plan.views.from_clause import WINDOW_BOUNDS, macro_arguments
 from fluvial.stream_apps.plan.views.references import path_of
 from fluvial.stream_apps.plan.views.syntax import Tree, column_of, find, function_of, print_expression, walk
-from fluvial.stream_apps.plan.views.table_schemas import sql_name
 
 
 @dataclass(frozen=True, slots=True)

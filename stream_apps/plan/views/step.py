@@ -92,7 +92,6 @@ class TableStep(Step):
     guess_check = "fluvial.stream_apps.views.routing.guesses:refuse_misrouted"
     graph = _GRAPH
     needs_ticks = False
-    flushes_rows = False
     table: SqlTable
 
     @property
@@ -131,7 +130,6 @@ class ViewStep(Step):
     #: Whether it is the version that runs while the view is rebuilt.
     is_former = False
     needs_ticks = False
-    flushes_rows = False
     can_be_isolated = True
     view: PlannedView
     place: str

@@ -1,12 +1,9 @@
-"""The topic and the Avro schema of a table that is declared in SQL, and the table of a topic that is not."""
+"""The topic and the Avro schema of a table that is declared in SQL."""
 
 import json
-import re
-from collections.abc import Mapping
 from typing import Any
 
 from fluvial.base.formats.avro.change_fields import CHANGE_TYPES
-from fluvial.base.formats.avro.schema import ColumnSpec, column_layout, parse_type
 from fluvial.base.formats.avro.sql_types import (
     IGNORES_CONFLICTS,
     IGNORES_UNKNOWN_FIELDS,
@@ -18,7 +15,6 @@ from fluvial.base.formats.avro.sql_types import (
     SQL_TYPE,
     TAKES_TIME_OF_RECEIPT,
     TIMESTAMPS,
-    TIMESTAMPTZ,
     TOMBSTONE,
     SqlType,
     parse_sql_type,
@@ -28,19 +24,6 @@ from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.declare.topics import Topic
 
 NAMESPACE = "fluvial.tables"
-_SQL_TYPES = {
-    "boolean": "BOOLEAN",
-    "int": "BIGINT",
-    "long": "BIGINT",
-    "float": "DOUBLE",
-    "double": "DOUBLE",
-    "string": "VARCHAR",
-    "enum": "VARCHAR",
-    "bytes": "BLOB",
-    "fixed": "BLOB",
-}
-_TIME_TYPES = {"timestamp": TIMESTAMPTZ, "local-timestamp": "TIMESTAMP", "time": "TIME"}
-_PER_SECOND = {"millis": 1_000, "micros": 1_000_000, "nanos": 1_000_000_000}
 NARROW_INTEGERS = ("TINYINT", "SMALLINT", "INTEGER", "UTINYINT", "USMALLINT", "UINTEGER")
 
 
@@ -92,7 +75,7 @@ def hidden_columns(table: SqlTable) -> tuple[SqlColumn, ...]:
 
 
 def table_topic(table: SqlTable) -> Topic:
-    """Return a table as producers and pipelines see it. It has a key if the record key is one text or integer."""
+    """Return a table as producers see it. It has a key if the record key is one text or integer."""
     time = find_event_time(table)
     identity = tuple(part for part in table.identity if part != time)
     has_time = time in table.identity
@@ -104,45 +87,6 @@ def table_topic(table: SqlTable) -> Topic:
     key = next((c.name for c in keys if _parse_type(c).carrier in ("string", "int", "long")), None)
     identity = (MICROS, *identity) if has_time else identity
     return Topic(table.topic, f"{NAMESPACE}.{table.name}", key, time or RECORD_TIME, identity, has_time, table.source)
-
-
-def sql_name(topic: str) -> str:
-    """Return the name of a topic's table, which needs no quotes: ``iot.readings`` is ``iot_readings``."""
-    return re.sub(r"[.-]", "_", topic)
-
-
-def topic_table(name: str, topic: Topic, schema: Mapping[str, Any]) -> SqlTable:
-    """Return the table of a topic. It has the fields that pipelines can read too: single values and lists of them."""
-    # The time may be declared as a plain number. An event without it is a dead letter.
-    time_column = SqlColumn(topic.event_time, TIMESTAMPTZ, is_nullable=False, per_second=1_000)
-    columns = [time_column if column.name == topic.event_time else column for column in schema_columns(schema)]
-    time = (topic.event_time,) if topic.identity_has_time else ()
-    identity = (*topic.identity_scope, *time, topic.identity[-1]) if topic.identity else ()
-    return SqlTable(
-        name,
-        topic.name,
-        tuple(columns),
-        topic.key,
-        topic.event_time,
-        tuple(dict.fromkeys(identity)),
-        source=topic.source,
-    )
-
-
-def schema_columns(schema: Mapping[str, Any]) -> tuple[SqlColumn, ...]:
-    """Return the columns of a topic that is declared in Python, as pipelines read it: a decimal is a double."""
-    return tuple(map(_as_column, column_layout(parse_type(schema)).columns))
-
-
-def _as_column(spec: ColumnSpec) -> SqlColumn:
-    is_nullable = spec.null_index >= 0
-    meaning, _, unit = spec.item.annotation.rpartition("-")
-    if spec.kind == "long" and meaning in _TIME_TYPES and unit in _PER_SECOND:
-        return SqlColumn(spec.name, _TIME_TYPES[meaning], is_nullable, _PER_SECOND[unit])
-    if spec.kind == "long" and spec.item.annotation == "date":
-        return SqlColumn(spec.name, "DATE", is_nullable)
-    brackets = "[]" if spec.kind in ("strings", "doubles") else ""
-    return SqlColumn(spec.name, _SQL_TYPES[spec.item.kind] + brackets, is_nullable)
 
 
 def find_event_time(table: SqlTable) -> str | None:

@@ -28,7 +28,8 @@ def plan_views(graph: GraphDraft) -> None:
     macros = [macro for declaration in graph.declarations for macro in declaration.macros]
     if not written and not macros:
         return
-    # These load DuckDB, which pipelines do without.
+    # These load DuckDB.
+    from fluvial.stream_apps.plan.upgrade.carried_rows import continue_carried_rows
     from fluvial.stream_apps.plan.views.expansion import ViewExpander, order_macros
     from fluvial.stream_apps.plan.views.refused_views import RefusedViews
     from fluvial.stream_apps.plan.views.resolving import ViewResolver, list_source_columns
@@ -38,7 +39,7 @@ def plan_views(graph: GraphDraft) -> None:
     source_columns = list_source_columns(graph)
     refused = RefusedViews(written)
     expanded = refused.run(written, lambda: ViewExpander(written, graph.macros, source_columns).expand)
-    views = [expanded.get(view.name, view) for view in written]
+    views = continue_carried_rows([expanded.get(view.name, view) for view in written], graph.declarations)
     materialized = [view for view in views if view.is_materialized]
     refused.run(sorted(views, key=lambda view: not view.is_materialized), partial(_start_checks, graph, views))
     resolver = ViewResolver(graph, views)

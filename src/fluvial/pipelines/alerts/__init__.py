@@ -1,1 +1,0 @@
-"""Compares the stored alerts of rules with the stored rows."""

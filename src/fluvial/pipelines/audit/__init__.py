@@ -1,1 +1,0 @@
-"""Recomputes pipelines for an audit, and reads the progress of their repairs."""

@@ -1,1 +1,0 @@
-"""What users write: pipelines, windows, joins, lookups and alert rules."""

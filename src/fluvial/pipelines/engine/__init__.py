@@ -1,1 +1,0 @@
-"""The compiled window engine: functions of arrays that know nothing about Kafka."""

@@ -1,1 +1,0 @@
-"""The stored versions of lookups: one topic each, with one partition and without retention."""

@@ -1,1 +1,0 @@
-"""The operators of pipelines: functions, aggregations, repartitions, joins and alerts."""

@@ -1,1 +1,0 @@
-"""Evaluates alert rules over the final rows of a pipeline."""

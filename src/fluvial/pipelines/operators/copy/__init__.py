@@ -1,1 +1,0 @@
-"""Copies events or rows to a topic with another record key."""

@@ -1,1 +1,0 @@
-"""Adds the fields of lookup tables to events."""

@@ -1,1 +1,0 @@
-"""Aggregates the events of a pipeline in windows of event time."""

@@ -1,1 +1,0 @@
-"""The oracle: a slow, independent implementation of the exact semantics, which tests and audits compare with the engine."""

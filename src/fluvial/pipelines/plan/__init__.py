@@ -1,1 +1,0 @@
-"""Planned pipelines, with their schemas, steps and fingerprints."""

@@ -1,1 +1,0 @@
-"""The passes that plan pipelines, one in each file. `fluvial.stream_apps.plan.planner` has their order."""

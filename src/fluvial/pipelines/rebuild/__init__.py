@@ -1,1 +1,0 @@
-"""What `fluvial apply` does to pipelines."""

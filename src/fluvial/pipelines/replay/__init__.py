@@ -1,1 +1,0 @@
-"""Replays: recompute rows from the log, compare them with the table, and write what differs."""

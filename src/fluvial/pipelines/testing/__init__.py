@@ -1,1 +1,0 @@
-"""What the test kit needs for pipelines."""

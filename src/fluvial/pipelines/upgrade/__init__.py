@@ -1,1 +1,0 @@
-"""Continues the checkpoints of pipelines that release 0.1 has stored."""
