@@ -19,7 +19,8 @@ from fluvial.base.archive.comparing import compare_with_log
 from fluvial.base.archive.reader import TimeUnit, archived_files, read_archive
 from fluvial.base.archive.storage import ArchiveError, ArchiveStorage
 from fluvial.base.formats.columnar.records import RecordColumns, Spans
-from fluvial.base.query.plan import Query, QueryTable, TimeRange
+from fluvial.base.query.plan import Query, TimeRange
+from fluvial.base.query.tables import describe_view
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
@@ -28,6 +29,7 @@ from fluvial.cli import main
 from fluvial.cli.options import partition_range
 from fluvial.cli.query import report_expired_rows
 from fluvial.settings import KafkaSettings, load_settings
+from fluvial.stream_apps.plan.loading import load_catalog
 from support.transport import eventually
 
 TOPIC = "t"
@@ -91,7 +93,6 @@ def log(monkeypatch: pytest.MonkeyPatch) -> Log:
         )
         monkeypatch.setattr(f"fluvial.base.archive.{module}.read_erased", lambda *_: {})
         monkeypatch.setattr(f"fluvial.base.archive.{module}.read_outdated", lambda *_: OffsetBitmaps())
-    monkeypatch.setattr("fluvial.base.transport.erased.read_erased_rows", lambda *_: ({}, {}))
     monkeypatch.setattr(KafkaAdmin, "connect", lambda _: SimpleNamespace(topic_ids=lambda _: {}))
     return log
 
@@ -250,11 +251,11 @@ def test_results_are_archived_where_queries_refer_to(
 
     def reported(days: int) -> str:
         begin = datetime.now(UTC) - timedelta(days=days)
-        table = QueryTable("k", "room_hour", (("sensor_id", "text"),), "month", "window_start", ())
-        report_expired_rows(load_settings(), Query(table, (("s",),), TimeRange(begin, datetime.now(UTC)), ()))
+        table = describe_view("k", "room_hour", load_catalog(load_settings()).views[0].layout)
+        report_expired_rows(Query(table, (("s",),), TimeRange(begin, datetime.now(UTC)), ()))
         return capsys.readouterr().err
 
-    assert f"have expired. Archived rows are in {tmp_path}/results/topic=fluvial.room_hour" in reported(400)
+    assert "FROM archived_room_hour" in reported(400)
     assert reported(300) == ""
 
 
