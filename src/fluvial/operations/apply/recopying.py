@@ -23,7 +23,7 @@ from fluvial.errors import PublishError
 from fluvial.operations.apply.planning.copies import CopyChange, NewCopy
 from fluvial.operations.running.waiting import POLL_SECONDS, STOP_SECONDS
 from fluvial.producers.external.conversion import Converter, new_converter
-from fluvial.producers.external.copier import FETCH_BYTES, TRANSACTION_SECONDS, announce_copied, publish_portion
+from fluvial.producers.external.copier import FETCH_BYTES, TRANSACTION_SECONDS, publish_portion
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.positions import CopyPosition, read_position
@@ -142,7 +142,6 @@ class Recopying:
     async def _copy(self, converter: Converter, letter_writer: DatumWriter) -> None:
         kafka = self._settings.kafka
         name = self._topic.name
-        started_ms = self._settings.clients.now_ms()
         shapes = await asyncio.to_thread(self._admin.topic_shapes, [name])
         counts = CopyCounts(converter, kafka.clients.now_ms)
         async with (
@@ -165,7 +164,6 @@ class Recopying:
                     await publisher.commit()
                     self._offsets = dict(portion.offsets)
                     failpoints.hit("apply.amid-new-copy")
-        await announce_copied(kafka, name, shapes[name].partitions, started_ms)
 
 
 def _new_publisher(settings: Settings, topic: str) -> TransactionalPublisher:

@@ -262,7 +262,7 @@ class TablePlanner:
         needs = () if self._options.incomplete else tuple(filter(None, losses.values()))
         effects = tuple(self._list_effects())
         return rebuild, Change(
-            self.step.name, "rebuild", generation, tuple(self.reasons), effects, None, tuple(losses), needs
+            self.step.name, "rebuild", generation, tuple(self.reasons), effects, tuple(losses), needs
         )
 
     # --- reasons
