@@ -11,7 +11,7 @@ from typing import Any
 
 from confluent_kafka.admin import AdminClient
 
-from fluvial import Pipeline, Session, Topic, Tumbling
+from fluvial import Pipeline, Session, Table, Topic, Tumbling
 from fluvial.base.cassandra import connected
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.formats.columnar.records import RowError
@@ -31,7 +31,6 @@ from fluvial.services.together import run_until_caught_up
 from fluvial.services.worker import build_worker
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.declare.declaration import Declaration
-from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from support.commands import variables

@@ -29,7 +29,7 @@ class ViewResult(ResultTable):
         self.name = view.name
         self.result_topic = view.result_topic
         retention_days = math.ceil(layout.retention_ms / DAY_MS)
-        self.table = Table(view.name, layout.partition_key, None, layout.clustering, retention_days)
+        self.table = Table(view.name, layout.partition_key, layout.clustering, retention_days)
         self.key = view.key
         self.series_key = layout.key
         self.indexed_bucket = layout.bucket_column
