@@ -1,4 +1,4 @@
-"""``fluvial plan`` and ``fluvial apply``: change the pipelines of a deployment."""
+"""``fluvial plan`` and ``fluvial apply``: change the tables and views of a deployment."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -37,15 +37,13 @@ ArchiveOption = Annotated[
 ]
 IncompleteOption = Annotated[
     bool,
-    typer.Option(
-        "--incomplete", help="Also compute views and windows that lack deleted events, and replace their rows."
-    ),
+    typer.Option("--incomplete", help="Also compute views that lack deleted events, and replace their rows."),
 ]
 RebuildOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="NAMES",
-        help="Also rebuild these unchanged views, tables, pipelines or copies of external topics, comma separated. "
+        help="Also rebuild these unchanged views, tables or copies of external topics, comma separated. "
         "Without --incomplete and --archive, this declares the accepted gaps of a table repaired.",
     ),
 ]
@@ -54,7 +52,7 @@ KeepCopiesOption = Annotated[
     typer.Option("--keep-copies", help="Apply changes of external topics only to records that are not copied yet."),
 ]
 DropRemovedOption = Annotated[
-    bool, typer.Option("--drop-removed", help="Drop the rows and the state of removed views, tables and pipelines.")
+    bool, typer.Option("--drop-removed", help="Drop the rows and the state of removed views and tables.")
 ]
 
 
@@ -74,7 +72,7 @@ def plan(
 ) -> None:
     """Show what `fluvial apply` would change.
 
-    Compares the declarations with the workers' checkpoints and with Cassandra. For each table, view or pipeline that
+    Compares the declarations with the workers' checkpoints and with Cassandra. For each table or view that
     differs, it shows why, what would happen, what can be computed again, and what would be lost. Nothing is changed.
 
     Example: fluvial plan
@@ -88,6 +86,7 @@ def plan(
     from fluvial.operations.apply.planning.permissions import list_missing_permissions, warn_of_missing_permissions
     from fluvial.operations.apply.planning.plan import plan_changes
     from fluvial.operations.apply.run import add_unfinished
+    from fluvial.operations.upgrade.conversion import plan_conversion
 
     options = PlanOptions(
         incomplete, names(",".join(rebuild or ())), drop_removed, keep_copies=keep_copies, forgets_gaps=True
@@ -99,7 +98,8 @@ def plan(
         )
     settings, catalog, options = _load(archive, options)
     unfinished = Journal(settings).operation
-    changes = plan_changes(settings, catalog, add_unfinished(settings, catalog, options, unfinished))
+    conversion = plan_conversion(settings, catalog, options)
+    changes = conversion or plan_changes(settings, catalog, add_unfinished(settings, catalog, options, unfinished))
     steps = (
         changes.describe_steps() if changes.changes or changes.notes or changes.new_declarations or unfinished else ()
     )
@@ -124,7 +124,7 @@ def plan(
         typer.echo(f"Steps: {', '.join(steps)}.")
     if any(change.needs for change in changes.changes):
         typer.echo("Nothing was changed. `fluvial apply` refuses this plan: see NEEDS.")
-    elif changes.is_partial:
+    elif changes.is_partial or conversion:
         typer.echo("Nothing was changed. `fluvial apply` does this, and then plans any further changes.")
     elif steps:
         typer.echo("Nothing was changed. `fluvial apply` with the same options does this.")
@@ -187,12 +187,12 @@ def apply_changes(
 
     The caller holds the command lease.
     """
-    from fluvial.operations.apply.run import Dialog, apply_declarations
+    from fluvial.operations.apply.run import Dialog
+    from fluvial.operations.upgrade.conversion import convert_and_apply
 
     settings, catalog, options = _load(archive, options)
     dialog = Dialog(typer.echo, show_plan, ask, show_progress, show_result)
-    apply_declarations(settings, catalog, options, dialog)
-    return catalog
+    return convert_and_apply(settings, catalog, options, dialog)
 
 
 def _load(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catalog, PlanOptions]":

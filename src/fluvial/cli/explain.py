@@ -50,12 +50,13 @@ def explain(
     from fluvial.cli.explain_saved import describe_saved, format_saved
     from fluvial.cli.explain_views import analyze_views, describe_view, format_view
     from fluvial.settings import merge_settings
-    from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
+    from fluvial.stream_apps.plan.applied_loading import read_proposed_declarations
+    from fluvial.stream_apps.plan.loading import plan_declarations
 
     files = [name for name in arguments or () if name.lower().endswith((".sql", ".py"))]
     requested = [name for name in arguments or () if name not in files]
     settings = merge_settings({"worker.declarations": ",".join(files) or None})
-    catalog = load_proposed_catalog(settings)
+    catalog = plan_declarations(settings, read_proposed_declarations(settings))
     saved = describe_saved(catalog, requested)
     saved_names = {*catalog.saved_views, *catalog.macros} - {
         name.lower() for name in (*catalog.results, *catalog.tables)

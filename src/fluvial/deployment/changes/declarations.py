@@ -13,6 +13,7 @@ from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.provision.table_subjects import read_table_schemas
+from fluvial.deployment.upgrade.pipelines import require_converted
 from fluvial.errors import PipelineError, SchemaError, SettingsError, TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.declaration import parse_sql
@@ -79,7 +80,9 @@ def choose_matching(settings: Settings, *candidates: Catalog) -> Catalog:
 
     Raises:
         ChangeError: there is none.
+        UnconvertedError: `fluvial apply` must convert the deployment first.
     """
+    require_converted(settings)
     comparisons = {catalog: dict(_compare(settings, catalog)) for catalog in candidates}
     if matching := [catalog for catalog in candidates if all(comparisons[catalog].values())]:
         return max(matching, key=lambda catalog: len(comparisons[catalog]))

@@ -18,7 +18,12 @@ from fluvial.errors import FluvialError, PipelineError, SchemaError, SettingsErr
 from fluvial.operations.backups.undo import list_other_declarations
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.applied import describe_declarations, list_sql_sources
-from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog, with_sql
+from fluvial.stream_apps.plan.applied_loading import (
+    load_proposed_catalog,
+    read_proposed_declarations,
+    with_generated_sql,
+    with_sql,
+)
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import (
     forget_python_file,
@@ -27,6 +32,7 @@ from fluvial.stream_apps.plan.loading import (
     plan_declarations,
     read_files,
 )
+from fluvial.stream_apps.plan.upgrade import GENERATED_FILE
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +61,7 @@ def use_declarations_of(
         yield present
         return
     paths = [*list_sql_files(settings), *list_python_files(settings)]
-    counterparts = match_files(paths, snapshot.declarations)
+    counterparts = match_files(paths, [name for name in snapshot.declarations if name != GENERATED_FILE])
     contents = {path: _encode(snapshot.declarations[name]) for path, name in counterparts.items()}
     contents = {path: content for path, content in contents.items() if _read(path) != content}
     if not contents:
@@ -123,6 +129,10 @@ def load_and_compare(settings: Settings, snapshot: Snapshot) -> tuple[Catalog | 
         sources = list_sql_sources(snapshot.declarations) if any(list_other_declarations(snapshot, catalog)) else ()
         if sources and (files := read_files(settings)).has_only_functions:
             catalog = plan_declarations(settings, with_sql(files, sources))
+        elif generated := [
+            source for source in sources if source.file == GENERATED_FILE
+        ]:  # the deployment may have lost it
+            catalog = plan_declarations(settings, with_generated_sql(read_proposed_declarations(settings), generated))
     except (SettingsError, PipelineError, SchemaError) as error:
         return None, error.message
     differences = ", ".join(list_other_declarations(snapshot, catalog))

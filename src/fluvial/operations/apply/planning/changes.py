@@ -31,8 +31,20 @@ if TYPE_CHECKING:
 # "resize": the state of all tables and views moves into other tasks.
 # "resolve": a rule that is no longer declared has alerts that fire.
 # "skip": sinks continue after records that Kafka has deleted.
+# "convert": it is of an earlier release; see `fluvial.operations.upgrade`.
 Action = Literal[
-    "resize", "configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove", "resolve", "skip"
+    "convert",
+    "resize",
+    "configure",
+    "restore",
+    "copy",
+    "alter",
+    "add",
+    "rebuild",
+    "finish",
+    "remove",
+    "resolve",
+    "skip",
 ]
 
 

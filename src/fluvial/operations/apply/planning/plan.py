@@ -24,6 +24,7 @@ from fluvial.deployment.changes.views.removals import (
     refuse_to_discard_rows,
 )
 from fluvial.deployment.changes.views.table_changes import TableSeeds
+from fluvial.deployment.upgrade.pipelines import require_converted_tables
 from fluvial.operations.apply.loading.snapshots import load_own_snapshot
 from fluvial.operations.apply.planning.changes import Alterations, ChangePlan, KeptRows, PlanOptions, SeedPlan
 from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_losses
@@ -77,6 +78,7 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
 def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -> ChangePlan:
     catalog = catalog.with_division(read_deployment(settings).division)
     with open_registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
+        require_converted_tables(session, settings.cassandra.keyspace, catalog.results)
         rows = KeyspaceReader(session, settings.cassandra.keyspace)
 
         def make_plan(options: PlanOptions) -> ChangePlan:

@@ -111,7 +111,9 @@ class TableInput:
 
     def _read_archive(self, reference: ViewReference) -> None:
         if self._archived:
-            in_archive = {partition: (0, self._log.first_offsets[partition]) for partition in self._archived}
+            in_archive = {
+                number: (first, self._log.first_offsets[number]) for number, (first, _) in self._archived.items()
+            }
             asyncio.run(self._read(ArchiveSource(self._archive, self._table.topic), in_archive, reference))
 
     def _read_topic(self, end_offsets: tuple[int, ...], reference: ViewReference) -> int:

@@ -1,0 +1,107 @@
+"""Finds which events of a table are left, and reads those that the pipelines have processed. All of it blocks."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from fluvial.base.diagnostics.progress import ReportProgress, no_report
+from fluvial.base.formats.avro.decoder import Decoder
+from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.registry import Registry
+from fluvial.operations.audit.views.inputs import TableInput
+from fluvial.operations.audit.views.reference import ViewReference
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import lease_files
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.log.bounds import Log, read_logs
+from fluvial.stream_apps.log.sources import archived_ranges
+from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
+
+
+@dataclass(frozen=True, slots=True)
+class Events:
+    """The events of a table at the conversion.
+
+    Attributes:
+        read_offsets: up to where the pipelines have read each partition; 0 if none has read the topic.
+        is_stored: whether the former release has stored the table already, with records that Kafka has deleted.
+        lacking_until_ms: no event that is gone has a later time. None if all are there.
+    """
+
+    table: SqlTable
+    log: Log
+    read_offsets: tuple[int, ...]
+    is_stored: bool
+    lacking_until_ms: int | None
+
+
+def survey_events(
+    settings: Settings, catalog: Catalog, name: str, stored_tables: Sequence[str], topic_ids: set[str]
+) -> Events:
+    """Compare a table's log with the archive and its stored rows. ``topic_ids`` are those of its topic in checkpoints."""
+    table = catalog.tables[name]
+    log = read_logs(settings, [table.topic]).get(table.topic, Log())
+    positions = sorted(
+        GroupProgress(settings.kafka).positions(settings.worker.group, [table.topic]), key=lambda at: at.partition
+    )
+    archive = settings.worker.archive
+    archived = archived_ranges(archive, table.topic, log) if archive and any(log.first_offsets) else {}
+    cut_partitions = [number for number, first in enumerate(log.first_offsets) if archived.get(number, (first,))[0]]
+    is_stored = bool(cut_partitions) and name in stored_tables
+    if is_stored:
+        with lease_files(settings), StoredTableReader(settings, catalog, name) as reader:
+            partitions = [partition.table for partition in reader.read().values()]
+            if not reader.find_lacks(partitions).describe() and not any(one.history.horizon_ms for one in partitions):
+                cut_partitions = []
+    times = []
+    if cut_partitions:
+        firsts = KafkaAdmin.connect(settings.kafka).first_since({(table.topic, number): 0 for number in cut_partitions})
+        times = [firsts.get((table.topic, number), (0, settings.clients.now_ms()))[1] for number in cut_partitions]
+    if topic_ids - {"", log.topic_id}:  # the topic was deleted
+        times.append(settings.clients.now_ms())
+    # Workers have refused the events that were further ahead of their records.
+    until_ms = max(times) + int(settings.worker.max_ahead_seconds * 1000) if times else None
+    return Events(table, log, tuple(max(at.committed, 0) for at in positions), is_stored, until_ms)
+
+
+def load_events(
+    settings: Settings,
+    catalog: Catalog,
+    registry: Registry,
+    events: Events,
+    reference: ViewReference,
+    report: ReportProgress,
+) -> None:
+    """Give a reference the remaining events that the pipelines have processed, or all rows of a stored or changing table."""
+    table = events.table
+    if events.is_stored:
+        with lease_files(settings), StoredTableReader(settings, catalog, table.name) as reader:
+            reference.replace_rows(table, (rows for one in reader.read().values() for rows in one.table.scan()))
+    elif events.log.end_offsets:
+        ends = events.log.end_offsets if table.primary_key else events.read_offsets
+        LogInput(settings, catalog, registry, table, replace(events.log, end_offsets=ends), report).read_history(
+            reference
+        )
+        reference.store_rows(table)
+
+
+class LogInput(TableInput):
+    """Reads the records of a table that is not deployed yet, up to the end offsets of a ``log``."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        registry: Registry,
+        table: SqlTable,
+        log: Log,
+        report: ReportProgress = no_report,
+    ) -> None:
+        self._fixed_log = log
+        plan = catalog.plans(table.name)[catalog.tables[table.name].task_topic]
+        decoder = Decoder(catalog.schema_of(table.topic), registry)
+        super().__init__(settings, table, plan, decoder, settings.worker.archive or "", report)
+
+    def _read_log(self) -> Log:
+        return self._fixed_log

@@ -1,0 +1,72 @@
+"""The record of an unfinished conversion, in the deployment topic, and the SQL that conversions have generated.
+
+That SQL declares the tables with the rows of pipelines. No file of the user has it, so each plan takes it from the deployment.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Literal
+
+from fluvial.base.formats.versions import CONVERSION
+from fluvial.base.transport.deployment import open_worker_records
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.declaration import SqlSource
+from fluvial.stream_apps.plan.upgrade import GENERATED_FILE
+
+_KEY = "conversion"
+
+
+@dataclass(frozen=True, slots=True)
+class Conversion:
+    """What a command needs to continue a conversion once the tables of the pipelines are gone.
+
+    Attributes:
+        stage: "copying": nothing of the pipelines has changed, and a repetition begins anew. "copied": Kafka has verified
+            copies of their rows. "replaced": their tables and states are gone, and an ordinary apply is left.
+        sql: the generated SQL, including that of earlier conversions.
+        copy_topics: the topics of the tables that this conversion has generated.
+        views: those that take the place of pipelines.
+        carried_views: those of them whose stored rows make up for all events that are gone.
+        tables: the stored tables that it fills, or that those views read.
+        generations: by the name of a pipeline, rekeyed topic or alert view, one above all that it has used.
+        checkpoint_topics: the topics whose checkpoints have nothing but the states of pipelines.
+        obsolete_topics: those that are deleted in the end.
+    """
+
+    stage: Literal["copying", "copied", "replaced"]
+    sql: str
+    copy_topics: Sequence[str]
+    views: Sequence[str]
+    carried_views: Sequence[str]
+    tables: Sequence[str]
+    generations: Mapping[str, int]
+    checkpoint_topics: Sequence[str]
+    obsolete_topics: Sequence[str]
+
+
+def read_conversion(settings: Settings) -> Conversion | None:
+    """Return the unfinished conversion, if there is one. Blocking; raises like `read_deployment`."""
+    document = open_worker_records(settings).read_newest(_KEY)
+    if document is None:
+        return None
+    CONVERSION.require_known(document, "the deployment topic")
+    return Conversion(**{name: value for name, value in document.items() if name != CONVERSION.field})
+
+
+def store_conversion(settings: Settings, conversion: Conversion | None) -> None:
+    """Replace the record, for the holder of the lease. None ends the conversion. Blocking; raises like `store_deployment`."""
+    document = conversion and asdict(conversion) | {CONVERSION.field: CONVERSION.newest}
+    open_worker_records(settings).write_fenced({_KEY: document})
+
+
+def list_generated_sources(settings: Settings, applied: Iterable[SqlSource]) -> list[SqlSource]:
+    """Return the generated SQL that belongs to any declarations of a deployment, if there is any. Blocking."""
+    conversion = read_conversion(settings)
+    if conversion is not None and conversion.stage != "copying":
+        return as_sources(conversion.sql)
+    return [source for source in applied if source.file == GENERATED_FILE]
+
+
+def as_sources(sql: str) -> list[SqlSource]:
+    """Return some generated SQL as a file, so that snapshots keep it."""
+    return [SqlSource(GENERATED_FILE, sql, is_file=True)] if sql else []
