@@ -102,7 +102,7 @@ def _find_watched(rule: AlertRule, sources: Sources, queries: Mapping[str, Query
         rule.refuse(
             f"unknown pipeline {rule.pipeline!r}", f"use one of {', '.join(sorted([*queries, *sources.views]))}"
         )
-    if view.key is None or "window_start" not in view.select:
+    if view.key is None or (view.time != "window_start" and "window_start" not in view.select):
         rule.refuse(
             f"{rule.pipeline} is a view without windows", "select the rows in a view WITH (alert = true) instead"
         )
