@@ -50,17 +50,18 @@ FROM totals JOIN lists USING (network, window_start);
 CREATE MATERIALIZED VIEW hashtag_surprise
 WITH (key = 'network, hashtag', time = 'window_start', bucket = 'month', order = 'window_start DESC') AS
 WITH hours AS (
-    SELECT network, hashtag, window_start, window_end, authors, epoch_ms(window_start) // 3600000 AS hour FROM hashtag_authors
+    SELECT network, hashtag, window_start, window_end, authors, epoch_ms(window_start) // 3600000 AS hour,
+           epoch_ms(min(window_start) OVER (PARTITION BY network, hashtag ORDER BY window_start)) // 3600000 AS first_hour
+    FROM hashtag_authors
 ), histories AS (
-    SELECT *, list({'hour': hour, 'authors': authors})
-              OVER (PARTITION BY network, hashtag ORDER BY hour RANGE BETWEEN 480 PRECEDING AND 1 PRECEDING) AS earlier
+    SELECT *, list({'hour': hour, 'authors': authors}) OVER (
+        PARTITION BY network, hashtag ORDER BY window_start RANGE BETWEEN INTERVAL 20 DAY PRECEDING AND INTERVAL 1 HOUR PRECEDING
+    ) AS earlier
     FROM hours
-), first_uses AS (
-    SELECT network, hashtag, min(hour) AS first_hour FROM hours GROUP BY ALL
 ), baselines AS (
     SELECT *, coalesce(list_sum([past.authors * 0.5 ^ ((hour - past.hour - 1) / 12) FOR past IN earlier])
                        * (1 - 0.5 ^ (1 / 12)) / (1 - 0.5 ^ ((hour - first_hour) / 12)), 0) AS baseline
-    FROM histories JOIN first_uses USING (network, hashtag)
+    FROM histories
 )
 SELECT network, hashtag, window_start, window_end, (authors - baseline) / sqrt(1 + baseline + (baseline / 4) ^ 2) AS surprise,
        has_ended(window_end) AS final

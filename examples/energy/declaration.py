@@ -12,8 +12,8 @@ METER_HOUR = Pipeline(
     source=READINGS,
     key="meter",
     window=Tumbling(timedelta(hours=1)),
-    # No flat uses more than 30 kWh in an hour, so a faster step is a wrong reading.
-    aggregates={"used": Increase("total", max_rate=30), "peak": Max("power")},
+    # After a reboot, a meter can report zero once.
+    aggregates={"used": Increase("total", where=lambda readings: readings["total"] > 0), "peak": Max("power")},
     table="meter_hour",
 )
 METER_DAY = Pipeline(

@@ -55,6 +55,13 @@ def test_only_the_outage_is_beyond_the_bound_of_the_alert(tables):
     assert hours == [("Hamburg", OUTAGE)]
 
 
+def test_the_alert_fires_after_the_hour_of_the_outage():
+    result = run(DECLARATION, {"shop.orders": ORDERS, "shop.payments": PAYMENTS}, until=OUTAGE + timedelta(minutes=80))
+    assert [(alert["rule"], alert["key"], alert["value"]) for alert in result.alerts] == [
+        ("payments-fail", "Hamburg", 6)
+    ]
+
+
 def test_the_value_of_the_stock_has_only_current_rows():
     declaration = Declaration.from_sql(Path(__file__).with_name("stock.sql").read_text())
     rows = run(declaration, {STOCK: generate_stock_changes()}).rows

@@ -51,7 +51,7 @@ class Pipeline(metaclass=CheckedArguments):
         top_k: see ``top``.
         where: returns which events count.
         computed: additional fields of these events.
-        explode: a list field: each distinct item becomes an event, in which this field is the item.
+        explode: a list field: each item becomes an event, in which this field is the item.
         join: a `Lookup` or several, whose fields are added to each event, before ``where`` and ``computed``.
     """
 

@@ -117,7 +117,7 @@ class EventSelection:
 
     def _explode(self, name: str) -> None:
         field = self._find(name, ("list",), "the field in explode")
-        select = f"SELECT * REPLACE (unnest(list_distinct({field.column})) AS {field.column}) FROM {self.events.name}"
+        select = f"SELECT * REPLACE (unnest({field.column}) AS {field.column}) FROM {self.events.name}"
         self._add_step("items", select, {name: replace(field, type=field.type.rpartition("[")[0], is_nullable=False)})
         self.events = replace(self.events, tiebreakers=(*self.events.tiebreakers, field.column))
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 from fluvial.stream_apps.declare.pipelines.aggregates import Increase, Surprise, TimeWeightedMean, Top
 from fluvial.stream_apps.declare.pipelines.translation.formulas import Call, Formula
 from fluvial.stream_apps.declare.pipelines.translation.grouping import Grouping
-from fluvial.stream_apps.declare.pipelines.translation.relations import quote, select_with_key
+from fluvial.stream_apps.declare.pipelines.translation.relations import interval, quote, select_with_key
 
 # Older counts have less than a trillionth of the weight of the newest.
 SURPRISE_HALF_LIVES = 40
@@ -114,15 +114,16 @@ def _write_increase(series: _Series, increase: Increase) -> JoinedPart:
 def _write_surprise(series: _Series, surprise: Surprise) -> JoinedPart:
     period = surprise.period // _MILLISECOND
     half_life = surprise.half_life // _MILLISECOND
-    gap = series.add_column("gap", f"{series.time_ms} - lag({series.time_ms}) {series.in_order}")
     # Each count is at least one period after the previous one.
-    running = series.in_order.removesuffix(")") + " ROWS UNBOUNDED PRECEDING)"
-    age = series.add_column("age", f"(sum(if({gap} IS NULL, 0, greatest({gap}, {period}))) {running})::BIGINT")
-    frame = f"RANGE BETWEEN {SURPRISE_HALF_LIVES * half_life + period} PRECEDING AND 1 PRECEDING"
-    earlier = series.add_column(
-        "earlier",
-        f"list({{'age': {age}, 'count': {series.value}}}) OVER ({series.grouping.partition()}ORDER BY {age} {frame})",
+    previous_ms = f"lag({series.time_ms}) {series.in_order}"
+    gap = series.add_column(
+        "gap", f"if({previous_ms} IS NULL, 0, greatest({series.time_ms} - {previous_ms}, {period}))"
     )
+    running = series.in_order.removesuffix(")") + " ROWS UNBOUNDED PRECEDING)"
+    age = series.add_column("age", f"(sum({gap}) {running})::BIGINT")
+    frame = f"RANGE BETWEEN {interval(SURPRISE_HALF_LIVES * half_life + period)} PRECEDING AND {interval(1)} PRECEDING"
+    window = f"{series.grouping.partition()}ORDER BY epoch_ms({age}) {frame}"
+    earlier = series.add_column("earlier", f"list({{'age': {age}, 'count': {series.value}}}) OVER ({window})")
     total = f"list_sum(list_transform({earlier}, lambda past: past.count * 0.5 ^ (({age} - past.age - {period}) / {half_life})))"
     weight = f"(1 - 0.5 ^ ({age} / {half_life})) / (1 - 0.5 ^ ({period} / {half_life}))"
     baseline = series.add_column("baseline", f"greatest({total} / ({weight}), 0)")

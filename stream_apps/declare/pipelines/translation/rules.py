@@ -108,8 +108,8 @@ def _write_score(condition: Threshold | RateOfChange | ZScore, value: str, key: 
         return f"if({elapsed} <= {condition.within_ms}, {rate}, NULL)" if condition.within_ms else rate
     if isinstance(condition, ZScore):
         partition = ", ".join([*key, "hour(window_start)"])
-        frame = f"RANGE BETWEEN {int(condition.days)} PRECEDING AND 1 PRECEDING"
-        earlier = f"OVER (PARTITION BY {partition} ORDER BY window_start::DATE - DATE '1970-01-01' {frame})"
+        frame = f"RANGE BETWEEN INTERVAL {int(condition.days)} DAY PRECEDING AND INTERVAL 1 DAY PRECEDING"
+        earlier = f"OVER (PARTITION BY {partition} ORDER BY date_trunc('day', window_start) {frame})"
         spread = f"greatest(stddev_pop({value}) {earlier}, {float(condition.min_stddev)!r}::DOUBLE)"
         return (
             f"if(count(*) {earlier} >= {int(condition.at_least)}, ({value} - avg({value}) {earlier}) / {spread}, NULL)"
