@@ -82,7 +82,6 @@ class CopyHistory:
         retired: the digests of the declarations that `fluvial apply` has replaced. Their copiers stand by.
         revision: how often that has happened.
         is_being_replaced: `fluvial apply` has begun a new copy. All copiers stand by.
-        former_earliest_ms: the least event time of the copies that this one has replaced without a loss.
     """
 
     declarations: tuple[CopyDeclaration, ...] = ()
@@ -93,13 +92,13 @@ class CopyHistory:
     retired: tuple[str, ...] = ()
     revision: int = 0
     is_being_replaced: bool = False
-    former_earliest_ms: int | None = None
 
     @classmethod
     def parse(cls, stored: Mapping[str, Any]) -> Self:
         """Return a history from its JSON."""
         values: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in stored.items()}
         values["declarations"] = tuple(CopyDeclaration(**declared) for declared in stored["declarations"])
+        values.pop("former_earliest_ms", None)  # releases up to 0.6 have stored it
         return cls(**values)
 
     def first_offset(self, partition: int) -> int:

@@ -21,17 +21,19 @@ from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.backups.protected_writes import Protection
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import DECLARATIONS_FILE, load_settings
+from fluvial.stream_apps.declare.shipped import APPLICATIONS
 from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 
 
 def check_files(files: Sequence[Path]) -> str:
-    """Return the value of ``worker.declarations`` for these files. No server is contacted.
+    """Return the value of ``worker.declarations`` for these files and shipped applications. No server is contacted.
 
     Raises:
         SettingsError: another source of settings would hide them from later commands.
         PipelineError, SchemaError: they have a mistake.
     """
-    for file in files:
+    own_files = [file for file in files if str(file) not in APPLICATIONS]
+    for file in own_files:
         if file.suffix.lower() not in (".sql", ".py"):
             raise SettingsError(
                 f"{file} is neither a .sql nor a .py file",
@@ -50,7 +52,7 @@ def check_files(files: Sequence[Path]) -> str:
         )
     load_undeployed_catalog(settings_for({"worker.declarations": ",".join(map(str, files))}))
     # Not resolved: the target of a link may have another suffix.
-    return ",".join(str(file.absolute()) for file in files)
+    return ",".join(str(file.absolute() if file in own_files else file) for file in files)
 
 
 def _ask_about(consent: Consent, changes: ChangePlan, protection: Protection) -> None:

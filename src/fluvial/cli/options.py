@@ -4,7 +4,6 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -116,10 +115,8 @@ def existing_file(given: str | Path) -> Path:
 
 
 def declarations_file(given: str | Path) -> Path:
-    """Return the path of an `existing_file`, or else the SQL file of the shipped application with this name."""
-    if str(given) in _SHIPPED_APPLICATIONS.values() and not Path(given).is_file():
-        return Path(str(resources.files("fluvial") / "stream_apps" / f"{given}.sql"))
-    return existing_file(given)
+    """Return the name of a shipped application, or else the path of an `existing_file`."""
+    return Path(given) if str(given) in _SHIPPED_APPLICATIONS.values() else existing_file(given)
 
 
 def is_file_name(name: str) -> bool:

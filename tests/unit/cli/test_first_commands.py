@@ -6,9 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from fluvial import Declaration
+from fluvial.cli.local_declarations import check_files
 from fluvial.cli.options import declarations_file
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings, load_settings
+from fluvial.stream_apps.declare.shipped import APPLICATIONS
 from support.commands import Commands, environment
 
 TABLE = "CREATE TABLE t (k INT PRIMARY KEY);"
@@ -102,18 +105,15 @@ def test_infer_names_the_option_for_a_list_of_readings(tmp_path):
 
 
 @pytest.mark.parametrize(("topic", "application"), [("iot.readings", "iot"), ("social.posts", "social")])
-def test_infer_prints_the_file_that_up_takes_for_a_shipped_application(
-    commands: Commands, topic: str, application: str
-) -> None:
-    assert commands.run("infer", topic).out == declarations_file(application).read_text(encoding="utf-8")
+def test_infer_prints_the_shipped_application_of_a_topic(commands: Commands, topic: str, application: str) -> None:
+    copy = Declaration.from_sql(commands.run("infer", topic).out)
+    assert {view.name for view in copy.views if view.is_materialized} == set(APPLICATIONS[application])
 
 
-def test_own_file_hides_the_shipped_application_of_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_up_remembers_a_shipped_application_by_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("iot").touch()
-    Path("social").mkdir()
-    assert declarations_file("iot") == Path("iot")
-    assert declarations_file("social").name == "social.sql"
+    Path("views.sql").write_text(TABLE)
+    assert check_files([declarations_file("iot"), declarations_file("views.sql")]) == f"iot,{tmp_path}/views.sql"
 
 
 def test_explain_prints_the_statement_of_a_named_view(commands: Commands) -> None:

@@ -19,8 +19,8 @@ from typing import Any
 ADMIN = "fluvial-admin"
 # A user for each service, with the name that `fluvial init --rights create` uses by default.
 SERVICES = (
-    "init", "gateway", "import", "feed", "worker", "ticker", "sink", "api", "notifier", "archive", "replay", "dead-letters",
-    "erase", "audit", "status", "copier",
+    "init", "gateway", "import", "feed", "worker", "sink", "api", "notifier", "archive", "dead-letters", "erase",
+    "audit", "status", "copier",
 )  # fmt: skip
 USERS = (ADMIN, *(f"fluvial-{service}" for service in SERVICES))
 SCRAM = "org.apache.kafka.common.security.scram.ScramLoginModule"

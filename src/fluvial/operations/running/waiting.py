@@ -151,11 +151,6 @@ class Services:
             self._settings.clients.sleep(next(pauses))
         self._report(ProgressUpdate.finished(title, "the workers have caught up"))
 
-    def correct_alerts(self) -> None:
-        """Do what running workers do by themselves: correct the alerts that have waited for rows to be in their tables."""
-        if not (self._had_workers or self._has_workers()):
-            asyncio.run(self._run_workers(lambda: None))
-
     def wait_for_sinks(self, topics: Sequence[str]) -> None:
         """Return when the current records of some topics are in Cassandra."""
 

@@ -146,9 +146,7 @@ class TableWriter:
         result = _predict_result(statement, former_rows, batches, destination.decoder)
         if horizon_check is None:
             return result
-        return WriteResult(
-            max(result.rows - horizon_check.published_expired, 0), (*result.warnings, *horizon_check.list_notes())
-        )
+        return WriteResult(result.rows, (*result.warnings, *horizon_check.list_notes()))
 
     def _delete_events(self, delete: Delete, options: Options) -> WriteResult:
         source = DeletableEventsSource(self._settings, self._catalog, delete.table.name)

@@ -139,7 +139,8 @@ def test_authors_are_hidden_in_topics_with_a_prefix(tmp_path: Path) -> None:
         validators = event_validators(settings, catalog, registry)
         posts, (deletions,) = feed_validators(settings, catalog, registry)
     assert {name: v.topic for name, v in validators.items()} == {
-        "iot.readings": "team-a.iot.readings", "social.posts": "team-a.social.posts", "social.deletions": "team-a.social.deletions",
+        "iot.readings": "team-a.iot.readings", "social.posts": "team-a.social.posts",
+        "social.deletions": "team-a.social.deletions",
     }  # fmt: skip
     assert validators["social.posts"].has_private_fields
     assert validators["social.deletions"].has_private_fields
