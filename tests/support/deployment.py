@@ -154,9 +154,9 @@ class Deployment:
         self.publish([ProducerRecord(d.key, writer.write(d.fields)) for d in letters], topic)
 
     def process(self) -> LedgerLine:
-        """Run a worker until it has processed the whole topic, and return the ledger of its table."""
+        """Run a worker until it has processed the whole topic, and return the ledger of its view."""
         lines = process_topic(self.settings, self.catalog, self.topic)
-        (line,) = (line for line in lines if line.topic == self.topic and line.name.startswith("table:"))
+        (line,) = (line for line in lines if line.topic == self.topic and line.name == self.minute.name)
         return line
 
     def run(self) -> None:
