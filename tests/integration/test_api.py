@@ -9,33 +9,30 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import httpx
-import numpy as np
 import pyarrow.ipc
 import pytest
 
 from fluvial.base.cassandra import connect, connected
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.web.keys import KeyFile
-from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.services.api import build_api
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.live import LiveHub
 from fluvial.serving.api.live_topics import ResultTopics
 from fluvial.serving.api.reader import CassandraReader
 from fluvial.settings import ApiSettings, CassandraSettings, KafkaSettings, RegistrySettings
-from fluvial.sinks.rows import row_batches
-from fluvial.sinks.tables import prepare_insert, result_target
-from fluvial.sinks.writer import CassandraWriter
 from support.api import api_client
 from support.markdown import Command, steps
 from support.ports import PORTS
 from support.programs import FLUVIAL
-from support.running_sink import CATALOG, SCHEMA_ID, encoded, minute_columns, publish, shipped_tables
+from support.running_sink import CATALOG, SCHEMA_ID, encoded, minute_columns, publish
+from support.sensor_views import stored_sensor_views
 from support.transport import fresh_topic
 
 pytestmark = pytest.mark.integration
@@ -48,19 +45,8 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "results.md"
 
 @pytest.fixture(scope="module")
 def tables(cassandra: CassandraSettings) -> Iterator[CassandraSettings]:
-    with shipped_tables(cassandra) as settings:
-        ms = [int(t.timestamp() * 1000) for t in STARTS]
-        written = [(s, t, float(i), 0, 2 * i + 1) for s in SENSORS for i, t in enumerate(ms)]
-        with connected(settings, "write") as session:
-            columns, timestamps = result_target(SENSOR_MINUTE.table).rows(minute_columns(written))
-            plan = prepare_insert(session, settings.keyspace, SENSOR_MINUTE.table)
-            now_ms = int(datetime.now(UTC).timestamp() * 1000)
-            batches = row_batches(plan, columns, np.arange(len(written)), timestamps, now_ms=now_ms, rows_per_batch=100)
-
-            async def write() -> None:
-                await CassandraWriter(session).write(batches)
-
-            asyncio.run(write())
+    rows = [(sensor, start, float(i)) for sensor in SENSORS for i, start in enumerate(STARTS)]
+    with stored_sensor_views(cassandra, {"sensor_minute": rows}) as settings:
         yield settings
 
 
@@ -80,7 +66,7 @@ def app(reader: CassandraReader) -> Iterator[Any]:
                 reader,
                 pool,
                 live=None,
-                pipeline=None,
+                status=None,
                 rules=lambda: reader.alert_rules(CATALOG),
             )
         )
@@ -111,7 +97,7 @@ async def test_all_formats_contain_the_stored_rows(app: Any) -> None:
         assert len(text) == 1 + len(expected)
         whole = await http.get("/v1/query", params=query_parameters(to=rfc3339(STARTS[0] + timedelta(minutes=1))))
         assert [(r["sensor_id"], r["mean"]) for r in whole.json()["rows"]] == expected
-        assert whole.headers["cache-control"] == "private, max-age=60"
+        assert whole.headers["cache-control"] == "private, no-cache"
 
 
 @pytest.mark.parametrize(("order", "limit"), [("oldest", 1_000), ("newest", 1_000), ("newest", 2_160)])
@@ -145,7 +131,7 @@ async def test_tables_alerts_series_and_resolution(app: Any) -> None:
         auto = await http.get("/v1/query", params=query_parameters() | {"table": "sensor:auto", "max_points": 5_000})
         assert auto.json()["table"] == "sensor_minute"
         series = await http.get("/v1/series", params={"table": "sensor_minute"})
-        assert series.json() == {"series": [], "next": None}
+        assert [entry["key"][0] for entry in series.json()["series"]] == list(SENSORS)
         bounds = {"from": rfc3339(STARTS[-1]), "to": rfc3339(END)}
         assert (await http.get("/v1/alerts", params={**bounds, "rule": "hot"})).json()["alerts"] == []
         assert (await http.get("/v1/alerts", params=bounds)).json()["alerts"] == []
@@ -173,13 +159,10 @@ def test_rules_are_found_despite_many_alerts_of_another_rule(
 async def test_live_rows_of_a_result_topic(kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     with fresh_topic(kafka, 2) as topic:
         monkeypatch.setitem(CATALOG._schemas, topic, CATALOG.schema_of("fluvial.sensor_minute"))
-
-        class FixedTopic(ResultTopics):
-            def topic_of(self, table: str) -> str:
-                return topic
-
+        source = ResultTopics(kafka, CATALOG, StaticSchemas({SCHEMA_ID: CATALOG.schema_of(topic)}))
+        source._views = {view.name: replace(view, result_topic=topic) for view in CATALOG.views}
         hub = LiveHub(
-            FixedTopic(kafka, CATALOG, StaticSchemas({SCHEMA_ID: CATALOG.schema_of("fluvial.sensor_minute")})),
+            source,
             max_subscribers=5,
             queue_rows=100,
             heartbeat_seconds=60,
@@ -234,7 +217,7 @@ def environment(tables: CassandraSettings, kafka: KafkaSettings, registry: Regis
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "FLUVIAL_KAFKA__BROKERS": kafka.brokers, "FLUVIAL_REGISTRY__URL": registry.url,
         "FLUVIAL_CASSANDRA__CONTACT_POINTS": tables.contact_points, "FLUVIAL_CASSANDRA__PORT": str(tables.port),
-        "FLUVIAL_CASSANDRA__KEYSPACE": tables.keyspace,
+        "FLUVIAL_CASSANDRA__KEYSPACE": tables.keyspace, "FLUVIAL_WORKER__SHIPPED": "iot",
     }  # fmt: skip
 
 

@@ -1,28 +1,19 @@
 """`fluvial query` with a real Cassandra: rows of several time buckets, in both orders and every format."""
 
-import asyncio
 import io
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
-import numpy as np
 import pyarrow.ipc
 import pyarrow.parquet
 import pytest
 from typer.testing import CliRunner, Result
 
-from fluvial.base.cassandra import connect, connected
-from fluvial.base.formats.columnar.columns import doubles
-from fluvial.base.formats.columnar.records import Column
 from fluvial.cli import build_app
 from fluvial.errors import FluvialError
-from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import CassandraSettings
-from fluvial.sinks.rows import row_batches
-from fluvial.sinks.tables import prepare_insert, result_target
-from fluvial.sinks.writer import CassandraWriter
-from support.running_sink import minute_columns, shipped_tables
+from support.sensor_views import stored_sensor_views
 
 pytestmark = pytest.mark.integration
 
@@ -33,29 +24,9 @@ STARTS = [END - timedelta(minutes=15 * (i + 1)) for i in range(3 * 96)]
 
 @pytest.fixture(scope="module")
 def tables(cassandra: CassandraSettings) -> Iterator[CassandraSettings]:
-    with shipped_tables(cassandra) as settings:
+    rows = [("a b", start, float(i)) for i, start in enumerate(STARTS)] + [("other", STARTS[0], 0.5)]
+    with stored_sensor_views(cassandra, {"sensor_minute": rows}) as settings:
         yield settings
-
-
-@pytest.fixture(scope="module", autouse=True)
-def rows(tables: CassandraSettings) -> None:
-    ms = [int(t.timestamp() * 1000) for t in STARTS]
-    written = [("a b", t, float(i), 0, i) for i, t in enumerate(ms)] + [("other", ms[0], 0.5, 0, 1)]
-    write_rows(tables, minute_columns(written))
-
-
-def write_rows(tables: CassandraSettings, rows: Mapping[str, Column]) -> None:
-    session = connect(tables, "write")
-    columns, timestamps = result_target(SENSOR_MINUTE.table).rows(rows)
-    plan = prepare_insert(session, tables.keyspace, SENSOR_MINUTE.table)
-    now_ms = int(datetime.now(UTC).timestamp() * 1000)
-    batches = row_batches(plan, columns, np.arange(len(rows["count"])), timestamps, now_ms=now_ms, rows_per_batch=100)
-
-    async def write() -> None:
-        await CassandraWriter(session).write(batches)
-
-    asyncio.run(write())
-    session.cluster.shutdown()
 
 
 @pytest.fixture
@@ -117,10 +88,9 @@ def test_binary_formats_are_written_to_stdout_or_a_file(run, tmp_path) -> None:
     result = run(*KEY, "--latest", "10", "--output", str(path))
     found = pyarrow.parquet.read_table(io.BytesIO(path.read_bytes()))
     assert found.column("window_start").to_pylist() == STARTS[:10]
-    assert found.column_names[:8] == [
+    assert found.column_names[:7] == [
         "sensor_id",
         "metric",
-        "day",
         "window_start",
         "window_end",
         "count",
@@ -128,6 +98,11 @@ def test_binary_formats_are_written_to_stdout_or_a_file(run, tmp_path) -> None:
         "mean",
     ]
     assert (result.stdout, result.stderr.strip()) == ("", f"10 rows written to {path}.")
+
+
+def test_resolution_follows_the_range(run) -> None:
+    for start, view in (("-1d", "sensor_minute"), ("-30d", "sensor_hour")):
+        assert f"sensor: rows of {view}." in run("sensor", *KEY[1:], "--resolution", "auto", "--from", start).stderr
 
 
 def test_plot_is_drawn(run) -> None:
@@ -139,21 +114,6 @@ def test_plot_is_drawn(run) -> None:
 def test_only_the_selected_columns_and_the_time_are_read(run) -> None:
     [row] = run(*KEY, "--latest", "1", "--columns", "p95,count", "--format", "json").stdout.splitlines()
     assert list(json.loads(row)) == ["window_start", "p95", "count"]
-
-
-def test_quantile_is_limited_in_queries_but_not_in_storage(run, tables: CassandraSettings) -> None:
-    start = int(STARTS[0].timestamp() * 1000)
-    write_rows(tables, minute_columns([("limited", start, 16.86, 0, 1)]) | {"p95": doubles([16.95])})
-    key = ("sensor_minute", "limited", "temperature", "--latest", "1")
-    [row] = run(*key, "--columns", "p95", "--format", "json").stdout.splitlines()
-    assert json.loads(row)["p95"] == 16.86
-    assert run(*key, "--columns", "p95,max", "--format", "csv").stdout.splitlines()[1].endswith(",16.86,16.86")
-    with connected(tables, "read", keyspace=tables.keyspace) as session:
-        stored = session.execute(
-            "SELECT p95 FROM sensor_minute WHERE sensor_id = 'limited' AND metric = 'temperature' AND day = %s",
-            (STARTS[0].date(),),
-        )
-        assert [row.p95 for row in stored] == [16.95]
 
 
 def test_tables_are_listed_with_their_keys(run) -> None:
@@ -173,10 +133,10 @@ def test_key_without_rows_is_reported_with_existing_keys(run) -> None:
     [
         (
             ("sensor_second", "a", "b", "--from", "-1h"),
-            r"has no view or pipeline sensor_second; it has .*sensor_minute.*fluvial sql",
+            r"has no view sensor_second; it has .*sensor_minute.*fluvial sql",
         ),
         (("sensor_minute", "a b", "--from", "-1h"), r"given 1 key; keys that exist: .*; fluvial query sensor_minute"),
-        (KEY, r"needs a time range; fluvial query sensor_minute a b temperature --from -1h, or --latest 20"),
+        (("alerts", "hot"), r"needs a time range; fluvial query alerts hot --from -1h, or --latest 20"),
         ((*KEY, "--from", "-1h", "--latest", "3"), r"cannot be combined"),
         ((*KEY, "--limit", "3", "--latest", "3"), r"cannot be combined; --latest 3 is each key's limit"),
         ((*KEY, "--from", "tuesday"), r"'tuesday' is not a valid time"),

@@ -14,18 +14,24 @@ from typer.testing import CliRunner
 from fluvial.base.cassandra import connected
 from fluvial.base.formats.columnar.columns import longs, spans_from_strings
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime, parse_time
-from fluvial.base.query import Position, TimeRange, describe_table, non_empty_tables, plan, series
-from fluvial.base.query.reader import read, read_latest
+from fluvial.base.query import TimeRange, describe_table, plan, series
+from fluvial.base.query.reader import read, read_latest, read_pages
 from fluvial.base.query.tables import SHARDS, all_series
 from fluvial.cli import build_app
-from fluvial.pipelines.shipped import SENSOR_MINUTE
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
 from fluvial.sinks.bulk.loader import SMALL_STREAM_ROWS, BulkLoader
 from fluvial.sinks.rows import InsertPlan
 from fluvial.sinks.series_catalogue import delete_series, open_catalogue, rebuild_series
-from fluvial.sinks.tables import result_target
 from support.commands import Commands, environment
-from support.running_sink import encoded, minute_columns, publish, running_sink, shipped_tables
+from support.running_sink import (
+    MINUTE_TARGET,
+    SENSOR_MINUTE,
+    encoded,
+    minute_columns,
+    publish,
+    running_sink,
+    shipped_tables,
+)
 from support.transport import fresh_topic
 
 pytestmark = pytest.mark.integration
@@ -55,7 +61,6 @@ async def test_sink_writes_first_and_last_hours_and_repeats_change_nothing(
     rows = [("b", TODAY - 30 * HOUR, 1.0, 0, 1), ("a,b", TODAY + 5, 1.0, 0, 2), ("b", TODAY + HOUR, 1.0, 0, 3)]
     rows += [("b", TODAY - 2 * DAY, 1.0, 0, 4), ("a,b", TODAY + 60_000, 1.0, 0, 5)]
     values = encoded(MINUTES, minute_columns(rows))
-    target = result_target(SENSOR_MINUTE.table)
     today = datetime.fromtimestamp(TODAY / 1000, UTC)
     expected = {
         ("a,b", "temperature"): (today, today),
@@ -64,7 +69,7 @@ async def test_sink_writes_first_and_last_hours_and_repeats_change_nothing(
     with fresh_topic(kafka) as topic:
         publish(kafka, topic, values)
         for _ in range(2):
-            async with running_sink(kafka, tables, topic, MINUTES, target) as running:
+            async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
                 await running.catch_up()
                 assert running.sink.writer.counts.rows == len(rows)
             assert catalogue(tables) == expected
@@ -79,7 +84,7 @@ async def test_listed_row_before_1970_can_be_queried(kafka: KafkaSettings, table
     moon = datetime(1969, 7, 20, 20, tzinfo=UTC)
     with fresh_topic(kafka) as topic:
         publish(kafka, topic, encoded(MINUTES, minute_columns([("eagle", ms_from_datetime(moon), 1.0, 0, 1)])))
-        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             await running.catch_up()
     assert catalogue(tables)["eagle", "temperature"] == (moon, moon)
     span = TimeRange(parse_time("1969-07-01", moon), parse_time("1969-08-01", moon))
@@ -94,7 +99,7 @@ async def test_newest_rows_are_found_at_any_age(kafka: KafkaSettings, tables: Ca
     rows = [("ancient", ms_from_datetime(start), 1.0, 0, 1) for start in times]
     with fresh_topic(kafka) as topic:
         publish(kafka, topic, encoded(MINUTES, minute_columns(rows)))
-        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+        async with running_sink(kafka, tables, topic, MINUTES, MINUTE_TARGET) as running:
             await running.catch_up()
     now = datetime.now(UTC)
     keys = [("ancient", "temperature")]
@@ -102,7 +107,8 @@ async def test_newest_rows_are_found_at_any_age(kafka: KafkaSettings, tables: Ca
         table = describe_table(session, tables.keyspace, "sensor_minute")
         until_now = plan(table, keys, TimeRange(now - timedelta(hours=1), now))
         assert read_latest(session, until_now, 5)["window_start"].to_pylist() == times
-        after_first = plan(table, keys, limit=1, after=Position(0, (times[0],)))
+        [first] = read_pages(session, plan(table, keys, limit=1))
+        after_first = plan(table, keys, limit=1, after=first.last)
         assert read(session, after_first)["window_start"].to_pylist() == [times[1]]
         assert not len(read(session, plan(table, [("ancient", "temp")], limit=1)))
 
@@ -135,24 +141,6 @@ async def test_series_of_earlier_versions_are_listed_and_new_ones_can_be_deleted
         assert listed() == [("both,m", 0, 5), ("old,m", 2, 2)]
 
 
-async def test_tables_with_expired_rows_only_count_as_empty(tables: CassandraSettings) -> None:
-    now = datetime.now(UTC)
-    with connected(tables, "write", keyspace=tables.keyspace) as session:
-        shapes = [describe_table(session, tables.keyspace, name) for name in ("sensor_hour", "sensor_readings")]
-        assert non_empty_tables(session, shapes) == []
-        session.execute(
-            "INSERT INTO sensor_hour (sensor_id, metric, month, window_start, count) VALUES ('s', 'm', %s, %s, 1)",
-            (now.date().replace(day=1), now),
-        )
-        assert non_empty_tables(session, shapes) == shapes[:1]
-        catalogue = open_catalogue(session, tables.model_copy(update=PATIENT), None, max_in_flight=4)
-        assert catalogue is not None
-        times = np.array([int(now.timestamp() * 1000)])
-        for shape in shapes:
-            await catalogue.write_all(shape.name, [("s", "m")], times, times)
-        assert non_empty_tables(session, shapes) == shapes[:1]
-
-
 def test_rebuild_writes_several_batches_and_tables_and_reports_rejected_series(
     tables: CassandraSettings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,18 +151,19 @@ def test_rebuild_writes_several_batches_and_tables_and_reports_rejected_series(
     too_long = "," * 40_000  # when its commas are escaped in the catalogue
     day = datetime(2024, 5, 1, tzinfo=UTC)
     with connected(tables, "write", keyspace=tables.keyspace) as session:
-        for table, bucket, ids in (("sensor_minute", "day", sensors), ("sensor_hour", "month", [*sensors, too_long])):
-            insert = (
-                f"INSERT INTO {table} (sensor_id, metric, {bucket}, window_start, count) VALUES (%s, 'm', %s, %s, 1)"
+        minute = "sensor_minute (sensor_id, metric, day, window_start, fluvial_partition, fluvial_id, fluvial_exact)"
+        for sensor in sensors:
+            session.execute(f"INSERT INTO {minute} VALUES (%s, 'm', %s, %s, 0, 0, '{{}}')", (sensor, day.date(), day))
+        for rule in (*sensors, too_long):
+            session.execute(
+                "INSERT INTO alerts (rule, day, window_start, key) VALUES (%s, %s, %s, 'k')", (rule, day.date(), day)
             )
-            for sensor in ids:
-                session.execute(insert, (sensor, day.date(), day))
         output = Commands(environment(Settings(cassandra=tables)), tmp_path).run("series", "--rebuild", code=1)
-        for table in ("sensor_minute", "sensor_hour"):
+        for table, rest in (("sensor_minute", ",m"), ("alerts", "")):
             listed = {text for text, _, _ in all_series(session, tables.keyspace, table=table)}
-            assert listed >= {f"{sensor},m" for sensor in sensors}
+            assert listed >= {sensor + rest for sensor in sensors}
     (rejected,) = [line for line in output.err.splitlines() if "Cassandra rejects 1 more" in line]
-    assert rejected.startswith("sensor_hour: ")
+    assert rejected.startswith("alerts: ")
 
 
 def test_series_errors_name_the_next_step(tables: CassandraSettings, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -188,8 +177,7 @@ def test_series_errors_name_the_next_step(tables: CassandraSettings, monkeypatch
         return f"{result.stdout}{result.exception or ''}"
 
     assert "sensor_minute" in run("series")
-    assert "site nowhere has no rows; `fluvial series site_day`" in run("series", "--site", "nowhere")
-    assert "has no view or pipeline nothing" in run("series", "nothing")
+    assert "has no view nothing" in run("series", "nothing")
     assert "takes no view" in run("series", "site_day", "--site", "x")
     with connected(tables, "write", keyspace=tables.keyspace) as session:
         for table in ("series", "series_catalogue"):

@@ -3,6 +3,8 @@
 from datetime import timedelta
 from zlib import crc32
 
+import duckdb
+import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -11,6 +13,7 @@ from fluvial.base.cassandra import connected
 from fluvial.base.query import QueryError
 from fluvial.base.query.tables import SHARDS
 from fluvial.serving.sql import Database, TooMuchToReadError
+from fluvial.serving.sql.results import table_schema
 from fluvial.settings import Settings
 from support.servers import unique_keyspace
 from support.sql_tables import (
@@ -19,18 +22,25 @@ from support.sql_tables import (
     MemoryStore,
     bucket_of,
     catalogue_of,
-    energy_catalog,
     memory_database,
     random_rows,
+    sensor_catalog,
     statements,
     unordered,
 )
+from support.stored_views import store_view
 
 ROWS = random_rows(2)
-# No sink writes the side table of a replay, so the catalogue lacks it. This table stands for one.
+# Its rows are older than the catalogue.
 UNLISTED = "site_day"
 
 pytestmark = pytest.mark.integration
+
+
+def create_view(session, table):
+    with duckdb.connect() as reference:
+        reference.register(table.name, pa.Table.from_pylist(ROWS[table.name], table_schema(table)))
+        store_view(session, reference, table.layout, table.hints.comment)
 
 
 def create_table(session, table):
@@ -74,10 +84,10 @@ def database(cassandra):
         try:
             session.set_keyspace(keyspace)
             for table in TABLES.values():
-                create_table(session, table)
+                (create_table if table.name == "alerts" else create_view)(session, table)
             fill_catalogues(session)
             own = Settings(cassandra=cassandra.model_copy(update={"keyspace": keyspace}))
-            with Database(session, own, energy_catalog()) as database:
+            with Database(session, own, sensor_catalog()) as database:
                 yield database
         finally:
             session.execute(f"DROP KEYSPACE {keyspace}", timeout=60)
@@ -101,6 +111,7 @@ def test_whole_tables_in_small_pages_and_combined_requests(database, complete, m
     monkeypatch.setattr("fluvial.serving.sql.store.BATCH_ROWS", 20)
     monkeypatch.setattr("fluvial.serving.sql.store.AHEAD", 2)
     assert_same(database, complete, f"FROM {table}")
+    assert_same(database, complete, f"FROM {table} WHERE window_start > '2026-01-01'")
     assert_same(database, complete, f"SELECT count(*) FROM {table}")
 
 
@@ -134,10 +145,10 @@ def test_the_list_of_series_merges_both_catalogues(database):
 
 def test_the_estimate_counts_a_sample(database):
     with pytest.raises(TooMuchToReadError, match=r"about \d\d0 rows"):
-        database.query("SELECT max(mean) FROM sensor_minute", max_read=50)
+        database.query("SELECT max(mean) FROM sensor_minute WHERE window_start > '2026-01-01'", max_read=50)
 
 
 def test_a_large_table_without_a_catalogue_is_an_error(database, monkeypatch):
     monkeypatch.setattr("fluvial.serving.sql.store.MAX_UNLISTED_PARTITIONS", 3)
     with pytest.raises(QueryError, match=f"fluvial series {UNLISTED} --rebuild"):
-        database.query(f"FROM {UNLISTED}")
+        database.query(f"FROM {UNLISTED} WHERE site LIKE 's%'")

@@ -45,9 +45,7 @@ def test_imports_copies_and_tombstones_reach_the_views(cluster_settings, tmp_pat
     with deployed_views(cluster_settings, tmp_path, SQL.format(source=source)) as views:
         for table, text in FILES.items():
             (tmp_path / "rows.csv").write_text(text)
-            views.commands.run(
-                "import", table, str(tmp_path / "rows.csv"), "--complete", code=3 if table == "lines" else 0
-            )
+            views.commands.run("import", table, str(tmp_path / "rows.csv"), code=3 if table == "lines" else 0)
         producer.produce(views.catalog.tables["lines"].topic, None, '[2,"tea"]')
         assert producer.flush(60) == 0
         views.catch_up()

@@ -112,31 +112,23 @@ def test_zones_follow_daylight_saving_time(opened: OpenedPage) -> None:
 
 
 def test_frame_has_gaps_at_missing_windows_and_splits_early_rows(opened: OpenedPage) -> None:
-    # The second window is longer than the others, like a day on which the clocks change.
-    columns = """{t: [0, 10, 21, 50], window_end: [10, 21, 31, 60], mean: [1, 2, 3, 4], duplicates: [0, 1, 0, 0],
-                  final: [true, true, true, false]}"""
-    frame = f"m.frameOf([{{key: ['a'], joined: 'a', columns: {columns}}}], {{time: 't', step_ms: 10}}, ['mean'])"
-    parts = "[f.x, f.duplicates, f.series[0].values.get('mean'), f.series[0].firstEarly]"
+    columns = "{time: [0, 10, 21, 60], mean: [1, 2, 3, 4], final: [true, true, true, false]}"
+    frame = f"m.frameOf([{{key: ['a'], joined: 'a', columns: {columns}}}], ['mean'], 10)"
+    parts = "[f.x, f.series[0].values.get('mean'), f.series[0].firstEarly]"
     assert evaluate_in(opened, "chart/frame", f"((f) => {parts})({frame})") == [
-        [0, 10, 21, 31, 50],
-        [None, 1, None, None, None],
+        [0, 10, 21, 31, 60],
         [1, 2, 3, None, 4],
         4,
     ]
     series = "{firstEarly: 2, row: [0, 1, 2], columns: {final: [true, true, false]}}"
-    assert evaluate_in(opened, "chart/frame", f"m.split([1, 2, 3], {series}, 1)") == [[1, 2, None], [None, 2, 3]]
+    assert evaluate_in(opened, "chart/frame", f"m.split([1, 2, 3], {series})") == [[1, 2, None], [None, 2, 3]]
 
 
-def test_each_step_spans_its_window(opened: OpenedPage) -> None:
-    corners = "m.stepCorners([0, 10, 20, 30], [3, 4, null, 5], (i) => 10 * i + 10)"
-    assert evaluate_in(opened, "chart/steps", corners) == [[[0, 3], [10, 3], [10, 4], [20, 4]], [[30, 5], [40, 5]]]
-
-
-def test_rollups_without_rows_of_the_range_or_with_too_many_are_skipped(opened: OpenedPage) -> None:
+def test_resolutions_without_rows_of_the_range_or_with_too_many_are_skipped(opened: OpenedPage) -> None:
     expression = """(() => {
       const day = 864e5, now = 1e4 * day;
       const tables = [{step_ms: day / 24, retention_ms: 90 * day}, {step_ms: day}, {step_ms: 28 * day}];
-      const choose = ([i, from, to]) => m.chooseRollup(tables[i], tables, {from: now - from * day, to: now - to * day}, now);
+      const choose = ([i, from, to]) => m.chooseResolution(tables[i], tables, {from: now - from * day, to: now - to * day}, now);
       return [[0, 7, 0], [0, 365, 0], [0, 3650, 0], [0, 107, 100], [1, 30, 0], [1, 2, 0]].map((c) => tables.indexOf(choose(c)));
     })()"""
     assert evaluate_in(opened, "resolution", expression) == [0, 1, 2, 1, 1, 0]
@@ -179,27 +171,3 @@ def test_spreadsheets_get_the_same_texts_as_from_the_api(opened: OpenedPage) -> 
     texts = ["=1+1", " @x", "a;-b", 'x\n"+y', "\tz", "-1.5", "＝1", 'say "a, b"', "a-b", ""]
     written = evaluate_in(opened, "export", f"m.spreadsheetCsv([{json.dumps([*texts, -2, None])}])")
     assert list(csv.reader(io.StringIO(written))) == [[*escape_formulas(pa.array(texts)).to_pylist(), "-2", ""]]
-
-
-def test_live_rows_are_inserted_or_replace_their_window(opened: OpenedPage) -> None:
-    rows = "[{t: 20, v: 'b'}, {t: 10, v: 'A'}]"
-    expression = f"((c) => ({rows}.forEach((r) => m.upsert(c, 't', r)), c))({{t: [10, 30], v: ['a', 'c']}})"
-    assert evaluate_in(opened, "chart/frame", expression) == {"t": [10, 20, 30], "v": ["A", "b", "c"]}
-
-
-def test_live_rows_and_deletions_only_replace_older_versions(opened: OpenedPage) -> None:
-    expression = """(() => {
-      const columns = {t: [1000, 2000, 3000], mean: [1, 1, 1], generation: [0, 0, 0], source_offset: [5, 5, 5]};
-      const data = {table: {time: 't', key: ['id'], parts: []}, from: 0, to: 9000, series: [{joined: 'a', columns}]};
-      const row = (t, mean, source_offset) => ({id: 'a', t: new Date(t).toISOString(), mean, generation: 0, source_offset});
-      const deletion = (t, offset) => ({...row(t, null, offset), [m.DELETED]: true});
-      const live = [
-        row(1000, 2, 9), row(1000, 1, 5),
-        deletion(2000, 9), row(2000, 1, 5), row(2000, 1, 9),
-        deletion(3000, 4),
-        deletion(4000, 7), row(4000, 4, 8),
-      ];
-      for (const one of live) m.take(data, one);
-      return [columns.t, columns.mean];
-    })()"""
-    assert evaluate_in(opened, "series-data", expression) == [[1000, 3000, 4000], [2, 1, 4]]

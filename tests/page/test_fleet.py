@@ -33,7 +33,8 @@ def test_devices_are_sorted_searched_and_linked_without_reading_them_again(opene
     assert page.locator("img").count() == 0
     assert len([url for url in opened.api.asked if "query?table=sensor_latest" in url]) == 10_000 // 200
     first.get_by_role("link").click()
-    expect(page.locator("h1")).to_have_text("sensor-0001 · humidity")
+    expect(page.locator("h1")).to_have_text("sensor_minute")
+    expect(page.locator(".readout tbody th")).to_contain_text(["sensor-0001 · humidity"])
 
 
 def test_silent_devices_are_those_behind_the_newest_one(opened: OpenedPage) -> None:

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 from support.chromium import OpenedPage
-from support.fake_rows import MARKUP, alert_rows, pipeline_view, report_view
+from support.fake_rows import MARKUP, alert_rows, deployment_status, report_view
 from support.page_layout import low_contrast_texts, overflow_px
 from support.waiting import until
 
@@ -134,14 +134,14 @@ def test_an_alert_of_a_view_leads_to_the_rows_of_its_key(opened: OpenedPage) -> 
 
 def test_graph_has_the_rows_of_tables_and_the_views_that_views_read(opened: OpenedPage) -> None:
     opened.api.views = DECLARATIONS
-    status = pipeline_view()
+    status = deployment_status()
     status["topics"].append(status["topics"][0] | {"name": "bans", "records": 6, "per_second": 0})
     status["stored_tables"] = [{"name": "sales", "rows": 1_200}, {"name": "bans", "rows": 1}]
     total = {"cpu_seconds": 12.5, "recent_cores": 0.25, "changed_rows": 3_000, "state_bytes": 3 << 19}
     status["view_costs"] = [{"view": "hours", "total": total}]
     report_view(status, "hours", "ok")
     opened.page.route("**/v1/status", lambda route: route.fulfill(json=status))
-    page = opened.go("/?view=pipeline")
+    page = opened.go("/?view=status")
     expect(page.locator("[data-name=bans] .figures")).to_have_text("1 row")
     expect(page.locator("[data-name=best] .inputs")).to_have_text("reads hours and bans")
     expect(page.locator(".costs tbody :is(th, .n)")).to_have_text(["hours", "25.0", "12.50", "3,000", "1.50"])

@@ -13,17 +13,15 @@ from fluvial.serving.api.parameters import Limits
 from support.api import FakeReader, api_client, create_api, minute
 from support.chromium import OpenedPage
 from support.fake_api import FakeApi
-from support.fake_rows import pipeline_view
+from support.fake_rows import deployment_status
 
 VIEWS = (
-    "/?view=tables&table=sensor_minute&key=sensor-0007,temperature&key=sensor-0008,humidity&span=24h",
-    "/?view=tables&table=sensor_minute&key=sensor-0007,temperature&from=2026-03-01T12:00:00Z&to=2026-03-01T13:00:00Z",
-    "/?view=tables&table=sensor_hour&key=sensor-0007,temperature&span=5y",
-    "/?view=tables&table=site_day&key=plant-1",
-    "/?view=tables&table=hashtag_minute&key=bluesky,fluvial",
-    "/?view=tables&table=author_sessions",
-    "/?view=fleet&table=site_day",
-    "/?view=pipeline",
+    "/?view=views&table=sensor_minute&key=sensor-0007,temperature&key=sensor-0008,humidity&span=24h",
+    "/?view=views&table=sensor_minute&key=sensor-0007,temperature&from=2026-03-01T12:00:00Z&to=2026-03-01T13:00:00Z",
+    "/?view=views&table=sensor_hour&key=sensor-0007,temperature&span=5y",
+    "/?view=views&table=sensor_latest&key=sensor-0007,temperature",
+    "/?view=fleet&table=network_minute",
+    "/?view=status",
     "/?view=alerts&rule=hot",
 )
 
@@ -34,7 +32,7 @@ def application_responses(urls: list[str]) -> dict[str, httpx.Response]:
     async def request_all() -> dict[str, httpx.Response]:
         reader = FakeReader({"sensor_minute": [minute("sensor-0007", at) for at in range(60)]})
         with ThreadPoolExecutor(2) as pool:
-            api = create_api(reader, pool=pool, pipeline=pipeline_view)
+            api = create_api(reader, pool=pool, status=deployment_status)
             async with api_client(api_app(dataclasses.replace(api, limits=Limits(100_000, 10_000, 1_000)))) as http:
                 return {url: await http.get(url) for url in urls}
 
@@ -47,13 +45,13 @@ def test_application_accepts_all_requests_of_the_page(opened: OpenedPage) -> Non
     for view in VIEWS:
         opened.go(view)
         opened.page.wait_for_load_state("load")
-        opened.page.locator("#view .taken:visible, #view .ledger, #view .alerts").first.wait_for()
+        opened.page.locator("#view .taken:visible, #view .servers, #view .alerts").first.wait_for()
     urls = sorted({url for url in opened.api.asked if not url.startswith("/v1/live") and "cursor=" not in url})
     assert len(urls) > 12
     for url, response in application_responses(urls).items():
         # The reader in memory has fewer tables and columns than a deployment.
         problem = "" if response.status_code == 200 else response.json()["type"] + response.json()["detail"]
-        expected = ("unknown-table", "has no column", "a key of hashtag_minute consists of network")
+        expected = ("unknown-table", "has no column")
         assert not problem or any(what in problem for what in expected), f"{url}: {response.text}"
 
 

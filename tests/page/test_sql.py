@@ -86,7 +86,7 @@ def test_a_result_is_shown_in_its_own_zone_until_one_is_chosen(opened: OpenedPag
 
 def test_editor_highlights_and_completes_without_trapping_the_keyboard(opened: OpenedPage) -> None:
     page = opened.go("/?view=sql")
-    expect(page.locator(".schema summary").first).to_have_text("author_sessions")
+    expect(page.locator(".schema summary").first).to_have_text("posts")
     editor = page.get_by_label("Statement")
     editor.press_sequentially("FROM netw")
     page.get_by_role("option", name="network_minute").click()

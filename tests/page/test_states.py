@@ -7,8 +7,8 @@ from support.chromium import OpenedPage
 
 pytestmark = pytest.mark.extended
 
-VIEWS = ("tables", "fleet", "alerts")
-SENSOR = "/?view=tables&table=sensor_minute&key=sensor-0007,temperature"
+VIEWS = ("views", "fleet", "alerts")
+SENSOR = "/?view=views&table=sensor_minute&key=sensor-0007,temperature"
 PROBLEM = {
     "type": "about:blank",
     "title": "Cassandra does not answer",
@@ -25,10 +25,10 @@ def test_empty_view_has_a_message(opened: OpenedPage, view: str) -> None:
     expect(opened.page.locator(".state.empty h2")).to_contain_text("No ")
 
 
-def test_empty_range_links_to_the_newest_rows(opened: OpenedPage) -> None:
+def test_empty_range_says_so_and_a_preset_leads_to_the_newest_rows(opened: OpenedPage) -> None:
     opened.go(f"{SENSOR}&from=2031-01-01T00:00:00Z&to=2031-01-02T00:00:00Z")
-    expect(opened.page.locator(".state.empty")).to_contain_text("2031-01-01 00:00")
-    opened.page.get_by_role("link", name="Show the newest rows").click()
+    expect(opened.page.locator(".viewbody > .facts")).to_contain_text("0 rows")
+    opened.page.get_by_role("link", name="1 h", exact=True).click()
     opened.page.locator(".readout tbody tr").wait_for()
 
 
@@ -37,7 +37,7 @@ def test_problem_is_shown_with_hint_and_retry_button(opened: OpenedPage, view: s
     opened.expected.append("503")
     paths = ("/v1/query", "/v1/series", "/v1/status", "/v1/alerts")
     opened.api.failing = dict.fromkeys(paths, (503, PROBLEM))
-    opened.go(SENSOR if view == "tables" else f"/?view={view}")
+    opened.go(SENSOR if view == "views" else f"/?view={view}")
     failed = opened.page.locator("#view .viewbody .state.failed")
     expect(failed).to_contain_text("Cassandra does not answer")
     expect(failed).to_contain_text("see fluvial doctor")
@@ -46,10 +46,10 @@ def test_problem_is_shown_with_hint_and_retry_button(opened: OpenedPage, view: s
     expect(failed).to_have_count(0)
 
 
-def test_pipeline_view_retries_automatically(opened: OpenedPage) -> None:
+def test_status_retries_automatically(opened: OpenedPage) -> None:
     opened.expected.append("503")
     opened.api.failing = {"/v1/status": (503, PROBLEM)}
-    opened.go("/?view=pipeline")
+    opened.go("/?view=status")
     failed = opened.page.locator(".viewbody .state.failed")
     expect(failed).to_contain_text("see fluvial doctor")
     button = failed.get_by_role("button", name="Try again")
@@ -59,7 +59,7 @@ def test_pipeline_view_retries_automatically(opened: OpenedPage) -> None:
             pass
     expect(button).to_be_focused()
     opened.api.failing = {}
-    expect(opened.page.locator(".ledger")).to_be_visible()
+    expect(opened.page.locator(".servers")).to_be_visible()
     expect(failed).to_have_count(0)
 
 
@@ -92,10 +92,11 @@ def test_unreachable_api_is_reported(opened: OpenedPage) -> None:
     opened.page.locator(".readout tbody tr").wait_for()
 
 
-@pytest.mark.parametrize("view", ["tables", "tables&table=author_sessions"])
+@pytest.mark.parametrize("view", ["views", "views&table=network_minute"])
 def test_failed_list_of_series_is_not_shown_as_empty(opened: OpenedPage, view: str) -> None:
     opened.expected.append("503")
     opened.api.failing = {"/v1/series": (503, PROBLEM)}
+    opened.api.only = "network_minute"
     opened.go(f"/?view={view}")
     failed = opened.page.locator("#view .viewbody .state.failed")
     expect(failed).to_contain_text("Cassandra does not answer")
@@ -105,13 +106,13 @@ def test_failed_list_of_series_is_not_shown_as_empty(opened: OpenedPage, view: s
 
 
 def test_unknown_table_offers_the_others(opened: OpenedPage) -> None:
-    opened.go("/?view=tables&table=<b>gone</b>")
-    expect(opened.page.locator(".state.failed")).to_contain_text("There is no view or pipeline “<b>gone</b>”")
-    opened.page.locator("select[name=table]").select_option("sensor_hour")
-    opened.page.locator(".readout tbody tr").wait_for()
+    opened.go("/?view=views&table=<b>gone</b>")
+    expect(opened.page.locator(".state.failed")).to_contain_text("There is no view “<b>gone</b>”")
+    opened.page.locator("select[name=table]").select_option("network_minute")
+    opened.page.locator(".readout tbody tr").first.wait_for()
 
 
-def test_pipeline_is_shown_while_cassandra_is_down(opened: OpenedPage) -> None:
+def test_status_is_shown_while_cassandra_is_down(opened: OpenedPage) -> None:
     opened.expected.append("503")
     opened.api.failing = {"/v1/tables": (503, PROBLEM)}
     opened.go("/").locator("nav a", has_text="Status").click()
@@ -153,21 +154,5 @@ def test_tables_are_reloaded_for_a_new_key(opened: OpenedPage) -> None:
     opened.page.locator("#key").click()
     opened.page.locator("dialog").get_by_label("Key").fill("more")
     opened.page.keyboard.press("Enter")
-    opened.page.locator("select[name=table]").select_option("trending_hour")
-    opened.page.locator(".ranking td a").first.wait_for()
-
-
-def test_cached_data_are_discarded_with_the_key(opened: OpenedPage) -> None:
-    def requests() -> int:
-        return opened.api.asked.count("/v1/status")
-
-    opened.go(SENSOR)
-    note = opened.page.locator(".latenote a")
-    note.wait_for()
-    assert requests() == 1
-    opened.page.locator("#key").click()
-    opened.page.locator("dialog").get_by_label("Key").fill("another")
-    with opened.page.expect_response("**/v1/status"):
-        opened.page.keyboard.press("Enter")
-    note.wait_for()
-    assert requests() == 2
+    opened.page.locator("select[name=table]").select_option("network_minute")
+    expect(opened.page.locator(".readout tbody tr")).to_have_count(2)

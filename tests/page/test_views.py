@@ -4,20 +4,18 @@ import pytest
 from playwright.sync_api import ViewportSize, expect
 
 from support.chromium import OpenedPage
-from support.fake_rows import MARKUP, pipeline_view, report_view
+from support.fake_rows import MARKUP, deployment_status, report_view
 from support.page_layout import low_contrast_texts, overflow_px
 from support.waiting import until
 
 pytestmark = pytest.mark.extended
 
 VIEWS = {
-    "sensors": ("/?view=tables&table=sensor_minute&key=sensor-0007,temperature", ".readout tbody tr"),
-    "sites": ("/?view=tables&table=site_day", ".parts tbody tr"),
-    "hashtags": ("/?view=tables&table=trending_hour", ".ranking td a"),
-    "sessions": ("/?view=tables&table=author_sessions", ".dayrows rect"),
+    "sensors": ("/?view=views&table=sensor_minute&key=sensor-0007,temperature", ".readout tbody tr"),
+    "networks": ("/?view=views&table=network_minute", ".readout tbody tr"),
     "fleet": ("/?view=fleet&table=sensor_latest", ".fleet .spark"),
     "sql": ("/?view=sql", ".state.empty"),
-    "pipeline": ("/?view=pipeline", ".ledger tbody tr"),
+    "status": ("/?view=status", ".node"),
     "alerts": ("/?view=alerts", ".alerts tbody tr"),
 }
 PHONE: ViewportSize = {"width": 390, "height": 844}
@@ -43,49 +41,36 @@ def test_view_has_sufficient_contrast_and_fits_a_phone(opened: OpenedPage, view:
 
 def test_navigation_and_history(opened: OpenedPage) -> None:
     show(opened, "sensors")
-    for view in ("fleet", "sql", "pipeline", "alerts"):
+    for view in ("fleet", "sql", "status", "alerts"):
         opened.page.locator(f"nav a[href='/?view={view}']").click()
         opened.page.locator(VIEWS[view][1]).first.wait_for()
     opened.page.go_back()
-    opened.page.locator(VIEWS["pipeline"][1]).first.wait_for()
+    opened.page.locator(VIEWS["status"][1]).first.wait_for()
     opened.page.go_forward()
     opened.page.locator(VIEWS["alerts"][1]).first.wait_for()
 
 
 def test_only_what_runs_is_offered(opened: OpenedPage) -> None:
-    expect(opened.go("/").locator("nav a")).to_have_text(["Pipelines", "Fleet", "SQL", "Status", "Alerts"])
-    opened.api.pipelines = "trending_hour"
-    page = opened.go("/")
-    expect(page.locator("nav a")).to_have_text(["Pipelines", "SQL", "Status"])
-    expect(page.locator("select[name=table] option")).to_have_text(["hashtag_minute", "trending_hour"])
+    expect(opened.go(VIEWS["sensors"][0]).locator("nav a")).to_have_text(["Views", "Fleet", "SQL", "Status", "Alerts"])
+    opened.api.only = "sensor_hour"
+    page = opened.go("/?view=views&table=sensor_hour&key=sensor-0007,temperature")
+    expect(page.locator("nav a")).to_have_text(["Views", "Fleet", "SQL", "Status"])
+    expect(page.locator("select[name=table] option")).to_have_text(["sensor_hour"])
 
 
-def test_table_that_does_not_run_can_be_read_by_its_link(opened: OpenedPage) -> None:
-    opened.api.pipelines = "trending_hour"
+def test_view_that_does_not_run_can_be_read_by_its_link(opened: OpenedPage) -> None:
+    opened.api.only = "network_minute"
     show(opened, "sensors")
-    expect(opened.page.locator(".facts").last).to_contain_text("360 rows of sensor_minute (not declared)")
+    expect(opened.page.locator(".viewbody > .facts")).to_contain_text("The newest 2,000 rows of 1 chosen key")
 
 
-def test_series_within_a_key_can_be_compared(opened: OpenedPage) -> None:
-    show(opened, "sites")
-    expect(opened.page.locator(".parts tbody tr")).to_have_count(120)
-    opened.page.get_by_role("link", name="plant-1 · sensor-0000 · humidity", exact=True).click()
-    # Until then, the links are those of the former selection.
-    expect(opened.page.locator(".readout tbody th")).to_contain_text(["sensor-0000 · humidity"])
-    opened.page.get_by_role("link", name="Add plant-1 · sensor-0004 · humidity").click()
-    expect(opened.page.locator(".readout tbody th")).to_contain_text(
-        ["sensor-0000 · humidity", "sensor-0004 · humidity"]
-    )
-
-
-def test_hashtag_with_markup_is_escaped(opened: OpenedPage) -> None:
-    show(opened, "hashtags")
-    opened.page.locator(".ranking a", has_text="<img").first.click()
-    expect(opened.page.locator("h1")).to_have_text(f"bluesky · {MARKUP}")
-    expect(opened.page.locator(".readout tbody th")).to_contain_text(MARKUP)
+def test_key_with_markup_is_escaped(opened: OpenedPage) -> None:
+    show(opened, "networks")
+    opened.page.locator(".picker .name", has_text="<img").click()
+    expect(opened.page.locator(".readout tbody th")).to_have_text([f"{MARKUP}2,000 rows"])
     assert opened.page.locator("img").count() == 0
     opened.page.reload()
-    expect(opened.page.locator("h1")).to_have_text(f"bluesky · {MARKUP}")
+    expect(opened.page.locator(".readout tbody th")).to_contain_text([MARKUP])
 
 
 def test_unknown_view_is_reported(opened: OpenedPage) -> None:
@@ -109,51 +94,41 @@ def test_alerts_are_filtered_by_state(opened: OpenedPage) -> None:
     expect(opened.page.locator(".alerts tbody tr")).to_have_count(1)
 
 
-def test_each_session_has_a_bar(opened: OpenedPage) -> None:
-    show(opened, "sessions")
-    opened.page.get_by_text("Rows", exact=True).click()
-    expect(opened.page.locator(".rowlist tbody tr").first).to_contain_text("early")
-    assert opened.page.locator(".dayrows rect").count() >= opened.page.locator(".rowlist tbody tr").count() > 5
-
-
 def test_opened_details_stay_open_after_an_update(opened: OpenedPage) -> None:
-    show(opened, "pipeline")
-    opened.page.locator("summary", has_text="8 partitions").click()
+    show(opened, "status")
+    opened.page.locator("summary", has_text="Counts for each view").click()
     # The third request starts after the second response is drawn.
     for _ in range(2):
         with opened.page.expect_response("**/v1/status"):
             pass
-    expect(opened.page.locator("details td", has_text="social.posts").first).to_be_visible()
-    expect(opened.page.locator("summary", has_text="8 partitions")).to_be_focused()
+    expect(opened.page.locator("details td", has_text="posts").first).to_be_visible()
+    expect(opened.page.locator("summary", has_text="Counts for each view")).to_be_focused()
 
 
-def test_pipeline_shows_the_graph_with_repairs_and_the_ledger(opened: OpenedPage) -> None:
-    show(opened, "pipeline")
+def test_status_shows_the_graph_and_the_ledger(opened: OpenedPage) -> None:
+    show(opened, "status")
     node = opened.page.locator(".node")
-    expect(node).to_have_count(2 + 11 + 1)
-    expect(node.filter(has_text="1 min, by sensor_id").locator(".tag")).to_have_text(
-        ["5 repairs pending", "worker 412 behind"]
-    )
-    expect(opened.page.locator("[data-name=trending_hour]")).to_contain_text("reads hashtag_minute")
-    expect(opened.page.locator("[data-name='iot.readings'] .tag").first).to_have_text("3 dead letters")
+    expect(node).to_have_count(2 + 5 + 1)
+    expect(opened.page.locator("[data-name=sensor_hour]")).to_contain_text("reads sensor_minute")
+    expect(opened.page.locator("[data-name=readings] .tag")).to_have_text(["3 dead letters", "worker 412 behind"])
     expect(opened.page.locator(".ledger tbody tr").first).to_contain_text("588,655")
     expect(opened.page.locator(".verdict")).to_have_text("No problems")
 
 
-def test_pipeline_problems_have_one_line_each(opened: OpenedPage) -> None:
-    view = pipeline_view()
+def test_problems_have_one_line_each(opened: OpenedPage) -> None:
+    view = deployment_status()
     for group in view["groups"]:
         group |= {"members": 0} if group["role"] == "sink" else {"lag": 9, "lag_seconds": 900.0}
     view["servers"][0]["is_slow"] = True
     view["problems"] = [{"text": "kafka is slow", "level": "warning"}, {"text": MARKUP, "level": "error"}]
     report_view(view, "totals", "waiting", None)
     opened.page.route("**/v1/status", lambda route: route.fulfill(json=view))
-    show(opened, "pipeline")
+    show(opened, "status")
     expect(opened.page.locator(".verdict.bad li")).to_have_text(["Kafka is slow", MARKUP])
     expect(opened.page.locator(".costs tbody td")).to_contain_text(["waiting", "unknown", "the sink"])
     expect(opened.page.locator(".servers .tag").first).to_have_text("slow")
     expect(opened.page.locator(".servers > span").last).to_have_text("downsinknot running")
-    expect(opened.page.locator("[data-name=sensor_hour] .tag").last).to_have_text("no sink")
+    expect(opened.page.locator("[data-name=posts] .tag")).to_have_text("worker 15 min behind")
 
 
 def test_a_view_in_the_graph_shows_its_sql_strategy_and_lag(opened: OpenedPage) -> None:
@@ -161,11 +136,11 @@ def test_a_view_in_the_graph_shows_its_sql_strategy_and_lag(opened: OpenedPage) 
     opened.api.views = f"""
         CREATE TABLE sales (shop VARCHAR NOT NULL, sold TIMESTAMPTZ NOT NULL, price DOUBLE) WITH (key = 'shop', time = 'sold');
         CREATE MATERIALIZED VIEW prices AS {select};"""
-    status = pipeline_view()
+    status = deployment_status()
     report_view(status, "prices", "paused")
     page = opened.page
     page.route("**/v1/status", lambda route: route.fulfill(json=status))
-    show(opened, "pipeline")
+    show(opened, "status")
     expect(page.locator(".node.view .details")).to_have_text(["by shop"])
     page.get_by_label("Show the SQL of prices").press("Enter")
 
@@ -184,13 +159,14 @@ def test_a_view_in_the_graph_shows_its_sql_strategy_and_lag(opened: OpenedPage) 
 
 
 def test_unknown_lag_is_shown_as_unknown(opened: OpenedPage) -> None:
-    view = pipeline_view() | {"ledger": []}
+    view = deployment_status() | {"ledger": []}
     view["servers"][0] |= {"ok": False, "told": "no answer"}
     for group in view["groups"]:
         group |= {"lag": 9, "lag_seconds": None}
     opened.page.route("**/v1/status", lambda route: route.fulfill(json=view))
-    opened.go("/?view=pipeline")
-    expect(opened.page.locator(".servers")).to_contain_text("worker2 processes, 27 records behind")
+    opened.go("/?view=status")
+    expect(opened.page.locator(".servers")).to_contain_text("worker2 processes, 18 records behind")
+    opened.page.get_by_text("Counts for each view").click()
     expect(opened.page.locator(".facts", has_text="Unknown while Kafka is unavailable")).to_be_visible()
 
 

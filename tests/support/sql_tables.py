@@ -45,6 +45,7 @@ _DAY_MS = 86_400_000
 DECLARATIONS = """
 CREATE TABLE readings (sensor_id VARCHAR NOT NULL, metric VARCHAR, site VARCHAR, value DOUBLE, event_time TIMESTAMPTZ NOT NULL)
 WITH (key = 'sensor_id', time = 'event_time');
+CREATE TABLE meters (meter VARCHAR PRIMARY KEY, building VARCHAR);
 CREATE MATERIALIZED VIEW sensor_minute AS
 SELECT sensor_id, metric, date_trunc('minute', event_time) AS window_start, count(*) AS count FROM readings GROUP BY ALL;
 CREATE MATERIALIZED VIEW sensor_hour AS

@@ -14,7 +14,7 @@ from fluvial.operations.writing.scripts import Insert, ScriptQuery, read_script
 from fluvial.serving.sql.statements import FILL_GAPS, SERIES_FUNCTIONS, check_text
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.grammar import serialize_syntax
-from fluvial.stream_apps.declare.topics import POSTS, SHIPPED_TOPICS
+from fluvial.stream_apps.declare.topics import POSTS
 from fluvial.stream_apps.plan.applied_loading import read_applied_declarations
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import plan_declarations
@@ -52,16 +52,15 @@ class SqlCatalogs:
         return self.complete
 
     def _plan_tables(self) -> Catalog | None:
-        """Return None if pipelines or settings may refer to other topics, or have rules for the rows of a table."""
+        """Return None if Python declarations or settings may refer to other tables or topics."""
         settings = self._settings
         declarations = self._declarations
         topics = {settings.kafka.topic(table.topic) for one in declarations for table in one.tables}
-        has_shipped_topic = any(settings.kafka.topic(topic.name) in topics for topic in SHIPPED_TOPICS)
-        has_pipelines = has_shipped_topic or any(one.pipelines for one in declarations)
         private_fields = f"{settings.gateway.pseudonyms},{settings.gateway.dropped_fields}".split(",")
         private_topics = {field.strip().rpartition(":")[0] for field in private_fields} - {""}
         has_other_private_topics = private_topics - topics - {settings.kafka.topic(POSTS.name)}
-        if not topics or has_pipelines or has_other_private_topics or settings.worker.pipelines:
+        needs_translation = any(one.needs_translation for one in declarations)
+        if needs_translation or has_other_private_topics or settings.worker.pipelines:
             return None
         return Catalog([replace(one, views=(), macros=()) for one in declarations], settings.kafka)
 

@@ -11,7 +11,7 @@ Importing this loads DuckDB.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -28,6 +28,7 @@ from fluvial.stream_apps.plan.views.syntax import (
     rewrite,
     rewrite_children,
     signature,
+    walk,
 )
 
 Role = Literal["count", "amount", "mean", "least", "greatest", "value", "other"]
@@ -64,10 +65,12 @@ class Relation:
     Attributes:
         columns: by name in lower case, each as an expression of columns of tables, which are named ``table.column``.
         conditions: the signatures of all that selects its rows.
+        level: how often its rows have been aggregated. Only at level 0 does counting them count events.
     """
 
     columns: Mapping[str, Tree] = field(default_factory=dict)
     conditions: frozenset[str] = frozenset()
+    level: int = 0
 
 
 def trace_view(view: PlannedView) -> Relation:
@@ -95,7 +98,7 @@ def _is_column(expression: Tree) -> bool:
 
 def _rename(relation: Relation, names: list[str] | None) -> Relation:
     renamed = [*(name.lower() for name in names or ()), *list(relation.columns)[len(names or ()) :]]
-    return Relation(dict(zip(renamed, relation.columns.values(), strict=False)), relation.conditions)
+    return replace(relation, columns=dict(zip(renamed, relation.columns.values(), strict=False)))
 
 
 def _trace_query(query: Tree, relations: Mapping[str, Relation]) -> Relation:
@@ -109,18 +112,41 @@ def _trace_query(query: Tree, relations: Mapping[str, Relation]) -> Relation:
     # The first input that has a name wins, as with USING. Qualified names are kept as "alias.column".
     names = {name: value for _, one in reversed(inputs) for name, value in one.columns.items()}
     names |= {f"{alias}.{name}": value for alias, one in inputs for name, value in one.columns.items()}
+    level = max(one.level for _, one in inputs)
     columns: dict[str, Tree] = {}
     for item in query["select_list"]:
         if item["class"] == "STAR":
             columns |= _expand_star(item, inputs, names)
         else:
             name = item["alias"] or item.get("column_names", [signature(item)])[-1]
-            columns[name.lower()] = _resolve(item, columns | names)
+            columns[name.lower()] = _resolve(_mark_aggregates(item, level), columns | names)
     selecting = [query.get(clause) for clause in ("where_clause", "having", "qualify")]
     selecting += _list_join_conditions(query["from_table"])
-    conditions = {signature(_resolve(part, columns | names)) for one in selecting for part in conjuncts_of(one)}
+    parts = (_resolve(part, columns | names) for one in selecting for part in conjuncts_of(one))
+    conditions = {signature(part) for part in parts if not _is_formality(part)}
     conditions.update(signature(one) for one in query.get("modifiers", ()) if one["type"] != "ORDER_MODIFIER")
-    return Relation(columns, frozenset(conditions).union(*(one.conditions for _, one in inputs)))
+    level += bool(find(query["select_list"], is_aggregate))
+    return Relation(columns, frozenset(conditions).union(*(one.conditions for _, one in inputs)), level)
+
+
+def _is_formality(condition: Tree) -> bool:
+    """Return whether a condition only leaves out values that no chart can show, or joins aggregates of the same groups."""
+    if condition["type"] in ("COMPARE_EQUAL", "COMPARE_NOT_DISTINCT_FROM"):
+        return signature(condition["left"]) == signature(condition["right"])
+    if condition["type"] == "OPERATOR_IS_NOT_NULL":
+        return bool(find(condition, is_aggregate))
+    if condition["type"] == "COMPARE_DISTINCT_FROM":  # isfinite(x) IS NOT false
+        is_false = any(
+            part.get("literal", {}).get("text", "").lower() in ("f", "false") for part in walk(condition["right"])
+        )
+        return is_false and function_of(condition["left"].get("child") or condition["left"]) == "isfinite"
+    return function_of(condition) == "isfinite"
+
+
+def _mark_aggregates(expression: Tree, level: int) -> Tree:
+    """Give the aggregates of groups other signatures than those of events. `_reduce` finds those that are equal nevertheless."""
+    marked: Tree = rewrite(expression, lambda part: part | {"level": level} if is_aggregate(part) else None)
+    return marked
 
 
 def _expand_star(star: Tree, inputs: list[tuple[str, Relation]], names: Mapping[str, Tree]) -> dict[str, Tree]:
@@ -135,7 +161,8 @@ def _trace_inputs(source: Tree, relations: Mapping[str, Relation]) -> Iterator[t
     if source["type"] == "JOIN":
         yield from _trace_inputs(source["left"], relations)
         yield from _trace_inputs(source["right"], relations)
-        yield "", Relation(conditions=frozenset({str([source["join_type"], source.get("using_columns")])}))
+        if source["join_type"] not in ("INNER", "LEFT"):
+            yield "", Relation(conditions=frozenset({source["join_type"]}))
         return
     relation = Relation(conditions=frozenset({signature(source)}))
     if source["type"] == "SUBQUERY":
@@ -157,7 +184,7 @@ def _trace_windows(call: Tree, relations: Mapping[str, Relation]) -> Relation | 
     if rows is None or function_of(call) == "tumble":
         return rows
     columns = [signature(_resolve(argument, rows.columns)) for argument in arguments if _is_column(argument)]
-    return Relation(rows.columns, rows.conditions | {str([function_of(call), columns])})
+    return replace(rows, conditions=rows.conditions | {str([function_of(call), columns])})
 
 
 def _list_join_conditions(source: Tree) -> list[Tree | None]:

@@ -21,7 +21,6 @@ from fluvial.base.output.tabular import (
     Format,
     align_columns,
     atomic_file,
-    readable_columns,
     write,
     write_batches,
 )
@@ -124,17 +123,6 @@ def test_numbers_are_right_aligned() -> None:
 
 def test_empty_table_has_a_header() -> None:
     assert align_columns(TABLE.slice(0, 0).select(["count", "mean"])) == "count  mean\n"
-
-
-def test_key_and_provenance_are_omitted_on_a_terminal() -> None:
-    assert readable_columns(TABLE, ["sensor_id"]).column_names == [
-        "window_start",
-        "count",
-        "mean",
-        "final",
-        "top",
-        "unit",
-    ]
 
 
 def test_driver_values_are_converted_to_arrow() -> None:

@@ -10,7 +10,9 @@ from fluvial.base.formats.columnar.arrow import KeyTextError
 from fluvial.base.query import QueryError, QueryTable, TimeRange, iso, key_text, parse_key, plan, resolve
 from fluvial.base.query.plan import buckets_of
 from fluvial.base.query.tables import describe_view
+from fluvial.base.query.views.hints import TimeGrid
 from fluvial.base.results.layout import ViewLayout
+from support.api import SENSOR_HOUR, SENSOR_MINUTE, SENSOR_TYPES, view_table
 
 DAYS = QueryTable(
     "fluvial",
@@ -41,17 +43,9 @@ def test_view_without_its_key_points_to_sql() -> None:
     assert refusal.value.hint == 'fluvial query cohorts WEEK, or for all rows: fluvial sql "FROM cohorts"'
 
 
-def test_query_selects_one_partition_and_a_half_open_range() -> None:
-    query = plan(DAYS, [["a", "t"]], HOUR, columns=["window_start", "mean"])
-    assert query.cql == (
-        "SELECT window_start, mean FROM fluvial.sensor_minute WHERE sensor_id = ? AND metric = ? AND day = ? "
-        "AND window_start >= ? AND window_start < ? ORDER BY window_start DESC LIMIT ?"
-    )
-
-
 def test_reserved_names_are_quoted() -> None:
     table = QueryTable("fluvial", "Order", (("token", "text"),), "day", "window_start", (("token", "text"),))
-    assert plan(table, [["x"]], HOUR).cql.startswith('SELECT window_start FROM fluvial."Order" WHERE "token" = ?')
+    assert (table.cql_name, table.cql_token) == ('fluvial."Order"', 'token("token", day)')
 
 
 @pytest.mark.parametrize("key", [[], ["a"], ["a", "b", "c"]])
@@ -147,14 +141,13 @@ def test_commas_and_percent_signs_in_keys_are_encoded() -> None:
         parse_key("%ff")
 
 
-def sensor(name: str) -> QueryTable:
-    return QueryTable("fluvial", name, DAYS.key, "day", "window_start", DAYS.columns)
+def sensor(name: str, step_ms: int) -> QueryTable:
+    return view_table(name, SENSOR_TYPES, "sensor_id metric", "day", TimeGrid(step_ms))
 
 
 @pytest.mark.parametrize(
     ("span", "points", "table"),
     [
-        (timedelta(minutes=10), 1_000, "sensor_readings"),
         (timedelta(hours=6), 1_000, "sensor_minute"),
         (timedelta(minutes=1_000), 1_000, "sensor_minute"),
         (timedelta(minutes=1_001), 1_000, "sensor_hour"),
@@ -162,10 +155,10 @@ def sensor(name: str) -> QueryTable:
     ],
 )
 def test_finest_suitable_table_or_else_the_coarsest_is_selected(span: timedelta, points: int, table: str) -> None:
-    tables = [sensor(n) for n in ("sensor_hour", "sensor_readings", "sensor_minute", "site_day")]
+    tables = [SENSOR_HOUR, sensor("sensor_alarms", 1_000), SENSOR_MINUTE, sensor("site_day", 86_400_000)]
     assert resolve(tables, "sensor", TimeRange(NOON, NOON + span), points).name == table
 
 
 def test_unknown_family_of_tables_is_rejected() -> None:
-    with pytest.raises(QueryError, match=r"no view or pipeline engine_minute, .*there are sensor"):
-        resolve([sensor("sensor_hour")], "engine", HOUR, 100)
+    with pytest.raises(QueryError, match=r"no view engine_minute, .*available: sensor"):
+        resolve([SENSOR_HOUR], "engine", HOUR, 100)

@@ -62,7 +62,6 @@ class Fake:
     levels: set[int | None] = field(default_factory=set)
     prepared: int = 0
     fetch_sizes: set[int] = field(default_factory=set)
-    # It has no catalogue of series.
     cluster = SimpleNamespace(metadata=SimpleNamespace(keyspaces={}))
 
     def prepare(self, cql: str) -> "Statement":
@@ -261,7 +260,11 @@ def test_continuing_within_the_same_time_reads_whole_pages() -> None:
 
 
 @pytest.mark.parametrize(("days", "most"), [(0, 5), (90, 100), (1_000, 170)])
-def test_latest_rows_are_found_quickly_if_they_are_recent(days: int, most: int) -> None:
+def test_latest_rows_are_found_quickly_if_they_are_recent(
+    days: int, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hours = (BEGIN - timedelta(days=days + 1), BEGIN)
+    monkeypatch.setattr(reader, "find_seen_hours", lambda *_: hours)
     fake = Fake([("a", BEGIN - timedelta(days=days), "i", 1.0), ("a", BEGIN - timedelta(days=days + 1), "i", 2.0)])
     query = plan(TABLE, [["a"]], TimeRange(BEGIN, BEGIN + timedelta(days=1)))
     assert read_latest(fake, query, 1).column("value").to_pylist() == [1.0]

@@ -240,7 +240,7 @@ async def test_access_of_api_keys(reader: FakeReader, caplog: pytest.LogCaptureF
         tables = await http.get("/v1/tables", headers={"Authorization": "Bearer hours"})
         assert [t["name"] for t in tables.json()["tables"]] == ["sensor_hour"]
         private = await http.get(ROWS, params=asked(end=30), headers={"Authorization": "Bearer good"})
-        assert private.headers["cache-control"] == "private, max-age=60"
+        assert private.headers["cache-control"] == "private, no-cache"
         assert "Authorization" in private.headers["vary"]
         for path in ("/healthz", "/readyz", "/metrics", "/", "/v1/openapi.json", "/v1/docs"):
             assert (await http.get(path)).status_code == 200
@@ -264,7 +264,7 @@ async def test_proxy_with_single_sign_on_uses_an_api_key_as_password(reader: Fak
     assert [(line["user"], line["status"]) for line in lines] == [("ada@example.org", 200), ("ada@example.org", 401)]
 
 
-async def test_metrics_can_require_a_key_that_may_read_the_pipeline(reader: FakeReader) -> None:
+async def test_metrics_can_require_a_key_that_may_read_the_status(reader: FakeReader) -> None:
     async with served(reader, grants=GRANTS.get, private_metrics=True) as http:
         headers = ({}, {"Authorization": "Bearer hours"}, {"Authorization": "Bearer good"})
         assert [(await http.get("/metrics", headers=h)).status_code for h in headers] == [401, 403, 200]
@@ -281,7 +281,7 @@ async def test_unexpected_error_is_500_without_details(reader: FakeReader, caplo
     def broken() -> Any:
         raise RuntimeError("password=hunter2")
 
-    async with served(reader, pipeline=broken) as http:
+    async with served(reader, status=broken) as http:
         answer = await http.get("/v1/status")
     assert answer.status_code == 500
     assert "hunter2" not in answer.text

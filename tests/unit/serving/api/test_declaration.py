@@ -1,23 +1,29 @@
-"""GET /v1/declaration: which tables stand in for each other, the graph, and what a restricted key learns."""
+"""GET /v1/declaration: which views stand in for each other, the graph, and what a restricted key learns."""
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
-from fluvial import AlertRule, Count, Declaration, External, Join, Lookup, Max, Mean, Pipeline, Sum, Threshold, Tumbling
+from fluvial import Declaration
 from fluvial.base.web.keys import Grant
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.declaration import DeclarationAnswer, describe_declaration
 from fluvial.settings import settings_from
 from fluvial.stream_apps.plan.loading import load_catalog
 from support.api import FakeReader, api_client, create_api
-from support.rooms import READINGS, ROOM_MINUTE, SCHEMA
 
-EXAMPLES = Path(__file__).parents[4] / "examples"
-HOUR = Tumbling(timedelta(hours=1))
+ENERGY = Path(__file__).parents[4] / "examples/energy/declaration.py"
+MINUTES = """
+CREATE TABLE rooms (room VARCHAR NOT NULL, celsius DOUBLE, lux DOUBLE, seen TIMESTAMPTZ NOT NULL)
+WITH (key = 'room', time = 'seen');
+CREATE MATERIALIZED VIEW minutes AS
+SELECT room, window_start, count(*) AS n, sum(celsius) AS total, avg(celsius) AS mean, max(celsius) AS peak
+FROM tumble(rooms, seen, INTERVAL 1 MINUTE) GROUP BY ALL;
+"""
+OF_EVENTS = "SELECT room, date_trunc('hour', seen) AS hour, {} AS x FROM rooms {} GROUP BY ALL"
+OF_MINUTES = "SELECT room, date_trunc('hour', window_start) AS hour, {} AS x FROM minutes AS m {} GROUP BY ALL"
 
 
 def describe(*declarations: Declaration, settings: dict | None = None) -> DeclarationAnswer:
@@ -25,12 +31,13 @@ def describe(*declarations: Declaration, settings: dict | None = None) -> Declar
     return describe_declaration(complete, load_catalog(complete, declarations))
 
 
-def describe_example(name: str) -> DeclarationAnswer:
-    return describe(settings={"worker.shipped": False, "worker.declarations": str(EXAMPLES / name / "declaration.py")})
+def series_of(declaration: DeclarationAnswer, name: str):
+    return next(view.series for view in declaration.views if view.name == name)
 
 
-def table_of(declaration: DeclarationAnswer, name: str):
-    return next(table for table in declaration.tables if table.name == name)
+@pytest.fixture(scope="module")
+def shipped():
+    return describe()
 
 
 def edges_of(declaration: DeclarationAnswer) -> set[tuple[str, str]]:
@@ -38,82 +45,82 @@ def edges_of(declaration: DeclarationAnswer) -> set[tuple[str, str]]:
     return {(names[edge.node], node.name) for node in declaration.graph for edge in node.inputs}
 
 
-def test_rollups_are_found_among_rows_and_among_readers_of_the_same_events():
-    assert table_of(describe_example("energy"), "meter_day").rollups == ["meter_hour", "meter_day", "meter_month"]
-    assert table_of(describe(), "sensor_hour").rollups == ["sensor_minute", "sensor_hour"]
-    assert table_of(describe(), "hashtag_minute").rollups == ["hashtag_minute"]
+HOURS = {
+    OF_EVENTS.format("round(avg(rooms.celsius), 1)", ""): "mean",
+    OF_EVENTS.format("sum(celsius) / count(celsius)", ""): "mean",
+    OF_MINUTES.format("sum(n)::BIGINT", ""): "n",
+    OF_MINUTES.format("max(m.peak)", ""): "peak",
+    OF_MINUTES.format("sum(total) / sum(n)", ""): "mean",
+    OF_MINUTES.format("sum(mean * n) / sum(n)", ""): "mean",
+    "WITH r AS (SELECT * EXCLUDE (lux) FROM rooms) SELECT room, seen::DATE AS day, max(celsius) AS x FROM r GROUP BY ALL": "peak",
+    OF_MINUTES.format("max(peak)", "WHERE isfinite(peak) IS NOT false AND mean IS NOT NULL"): "peak",
+    OF_EVENTS.format("count(*)", "WHERE lux IS NOT NULL"): None,
+    OF_EVENTS.format("avg(lux)", ""): None,
+    OF_EVENTS.format("count(*) FILTER (lux > 1)", ""): None,
+    OF_EVENTS.format("count(*)", "WHERE lux > 1"): None,
+    OF_MINUTES.format("count(*)", ""): None,
+    OF_MINUTES.format("max(mean)", ""): None,
+    OF_MINUTES.format("sum(n)", "WHERE n > 1"): None,
+    "SELECT date_trunc('hour', seen) AS hour, count(*) AS x FROM rooms GROUP BY ALL": None,
+    "SELECT room, window_start, count(*) AS x FROM hop(rooms, seen, INTERVAL 2 HOUR, INTERVAL 1 HOUR) GROUP BY ALL": None,
+}
 
 
-@pytest.mark.parametrize(
-    ("arguments", "is_rollup"),
-    [
-        ({"source": ROOM_MINUTE, "aggregates": {"n": Sum("n"), "mean": Mean("mean")}}, True),
-        ({"source": READINGS, "aggregates": {"mean": Mean("celsius"), "peak": Max("celsius")}}, True),
-        ({"source": ROOM_MINUTE, "aggregates": {"n": Count()}}, False),
-        ({"source": ROOM_MINUTE, "aggregates": {"mean": Max("mean")}}, False),
-        ({"source": ROOM_MINUTE, "aggregates": {"n": Sum("n")}, "where": lambda rows: rows["n"] > 1}, False),
-        ({"source": READINGS, "aggregates": {"mean": Max("celsius")}}, False),
-        ({"source": READINGS, "aggregates": {"n": Count()}, "where": lambda events: events["celsius"] > 1}, False),
-        ({"source": READINGS, "aggregates": {"n": Count()}, "key": ()}, False),
-    ],
-)
-def test_a_table_is_a_rollup_only_if_its_columns_mean_the_same(arguments, is_rollup):
-    hours = Pipeline(**{"key": "room", **arguments}, window=HOUR, table="room_hour")
+def test_a_view_is_another_resolution_only_if_it_has_the_same_measure():
+    views = "".join(f"CREATE MATERIALIZED VIEW v{number} AS {select};" for number, select in enumerate(HOURS))
+    declaration = describe(Declaration.from_sql(MINUTES + views))
+    minutes = series_of(declaration, "minutes")
+    names = {measure.id: measure.name for measure in minutes.measures}
 
-    rollups = table_of(describe(Declaration((ROOM_MINUTE, hours), schemas=SCHEMA)), "room_minute").rollups
+    def find_shared_column(view: str) -> str | None:
+        return names[series_of(declaration, view).measures[0].id] if view in minutes.resolutions else None
 
-    assert ("room_hour" in rollups) == is_rollup
+    assert {select: find_shared_column(f"v{number}") for number, select in enumerate(HOURS)} == HOURS
+    assert series_of(declaration, "v0").resolutions == ["minutes", "v0"]
 
 
-def test_columns_have_roles_and_rankings_lead_to_their_items():
-    weather, shipped = describe_example("weather"), describe()
-    roles = {column.name: column.role for column in table_of(weather, "station_hour").columns}
-    hottest, top = table_of(weather, "fleet_hour").columns[-1], table_of(shipped, "trending_hour").columns[-1]
+def test_the_shipped_views_have_resolutions_roles_and_latest_rows(shipped):
+    hours = series_of(shipped, "sensor_hour")
+    roles = {measure.name: (measure.role, measure.field) for measure in hours.measures}
 
-    assert [roles[name] for name in ("observations", "temperature", "high", "direction")] == [
-        "count",
-        "mean",
-        "greatest",
-        "other",
-    ]
-    assert {c.role for c in table_of(shipped, "sensor_hour").columns if c.name in ("first", "last", "p95")} == {"value"}
-    assert (hottest.values, hottest.items_table) == ("hottest_values", "station_hour")
-    assert (top.values, top.items_table) == ("top_counts", "hashtag_minute")
-    assert (table_of(weather, "station_hour").latest, table_of(weather, "fleet_hour").latest) == (
-        "station_latest",
-        None,
+    assert (hours.resolutions, hours.latest, hours.has_devices) == (
+        ["sensor_minute", "sensor_hour"],
+        "sensor_latest",
+        True,
     )
+    assert hours.measures == series_of(shipped, "sensor_minute").measures
+    assert [roles[name] for name in ("count", "mean", "max")] == [
+        ("count", None),
+        ("mean", "value"),
+        ("greatest", "value"),
+    ]
+    assert series_of(shipped, "hashtag_minute").resolutions == ["hashtag_minute", "hashtag_authors"]
+    assert series_of(shipped, "sensor_latest").step_ms is None
+    assert not series_of(shipped, "site_day").has_devices
 
 
-def test_only_pipelines_that_run_are_described():
-    declaration = describe(settings={"worker.pipelines": "trending_hour"})
+def test_translated_rollups_are_resolutions():
+    energy = describe(settings={"worker.shipped": False, "worker.declarations": str(ENERGY)})
 
-    assert [table.name for table in declaration.tables] == ["hashtag_minute", "trending_hour"]
-    assert edges_of(declaration) == {("social.posts", "hashtag_minute"), ("hashtag_minute", "trending_hour")}
+    assert series_of(energy, "meter_day").resolutions == ["meter_hour", "meter_day", "meter_month"]
+    assert series_of(energy, "meter_day").zone == "Europe/Berlin"
 
 
-def test_the_graph_has_joins_and_lookups():
-    join = Join(READINGS, replace(READINGS, name="checks"), on="room", within=timedelta(minutes=5))
-    floors = Lookup("floors", key="room", fields={"floor": "string"})
-    checked = Pipeline(join, key="room", window=HOUR, aggregates={"n": Count()}, table="checked")
-    by_floor = Pipeline(checked, join=floors, key="floor", window=HOUR, aggregates={"n": Sum("n")}, table="by_floor")
+def test_only_views_that_run_are_described():
+    sql = f"{MINUTES} CREATE MATERIALIZED VIEW hours AS {OF_EVENTS.format('count(*)', '')}"
+    declaration = describe(Declaration.from_sql(sql), settings={"worker.pipelines": "hours"})
 
-    assert edges_of(describe(Declaration(by_floor, schemas=SCHEMA))) == {
-        ("rooms", "on room"),
-        ("checks", "on room"),
-        ("on room", "checked"),
-        ("checked", "by_floor"),
-        ("floors", "by_floor"),
-    }
+    assert [(view.name, view.series.resolutions) for view in declaration.views] == [("hours", ["hours"])]
+    assert edges_of(declaration) == {("rooms", "hours")}
 
 
 def test_the_graph_has_external_topics_and_alert_rules():
-    pipeline = replace(ROOM_MINUTE, source=replace(READINGS, source=External("theirs")))
-    rule = AlertRule("hot", "room_minute", Threshold(above=30), column="mean")
+    sql = MINUTES.replace("time = 'seen'", "time = 'seen', external = 'theirs'")
+    sql += "CREATE MATERIALIZED VIEW warm WITH (alert = true, rule = 'hot') AS FROM minutes WHERE mean > 30"
 
-    declaration = describe(Declaration(pipeline, alerts=rule, schemas=SCHEMA), settings={"kafka.topic_prefix": "a."})
+    declaration = describe(Declaration.from_sql(sql), settings={"kafka.topic_prefix": "a."})
 
-    assert edges_of(declaration) == {("theirs", "rooms"), ("rooms", "room_minute"), ("room_minute", "hot")}
+    assert edges_of(declaration) == {("theirs", "rooms"), ("rooms", "minutes"), ("minutes", "warm"), ("warm", "hot")}
     assert declaration.rules == ["hot"]
 
 
@@ -140,20 +147,20 @@ def test_the_graph_has_the_views_that_a_view_names_and_all_tables():
     assert declaration.views[1].cql == "SELECT city, best FROM fluvial.cities WHERE city = ?"
 
 
-async def test_a_key_learns_nothing_about_tables_that_it_may_not_read():
+async def test_a_key_learns_nothing_about_tables_that_it_may_not_read(shipped):
     grants = {
         "all": Grant("all", (), tables=("all-views",)),
         "one": Grant("one", (), tables=("sensor_hour", "trending_hour")),
     }
     with ThreadPoolExecutor(1) as pool:
-        api = replace(create_api(FakeReader(), grants=grants.get, pool=pool), declaration=describe())
+        api = replace(create_api(FakeReader(), grants=grants.get, pool=pool), declaration=shipped)
         async with api_client(api_app(api)) as http:
             everything, some, nothing = [
                 await http.get("/v1/declaration", headers={"Authorization": f"Bearer {key}"})
                 for key in ("all", "one", "unknown")
             ]
 
-    names = [table["name"] for table in everything.json()["tables"]]
-    assert len(everything.json()["graph"]) == len(names) + 2
+    names = [view["name"] for view in everything.json()["views"]]
+    assert {node["name"] for node in everything.json()["graph"]} > set(names)
     assert [name for name in names if name in some.text] == ["sensor_hour", "trending_hour"]
     assert (some.json()["graph"], nothing.status_code) == (None, 401)

@@ -24,7 +24,7 @@ from support.transport import eventually
 
 
 class FakeLog:
-    """A result topic in memory with two partitions; None stands for a tick, which is not a row."""
+    """A result topic in memory with two partitions; None stands for a record that is no row."""
 
     def __init__(self) -> None:
         self.records: dict[int, list[str | None]] = {0: [], 1: []}
@@ -71,7 +71,7 @@ class FakeLog:
                         LiveRow(v.partition("/")[0], at[p] + i + 1, json.dumps(v)) for i, v in enumerate(found) if v
                     )
                     at[p] += len(found)
-                    yield LiveBatch(p, rows, at[p], 60_000 * at[p])
+                    yield LiveBatch(p, rows, at[p])
             if all(at[p] == len(self.records[p]) for p in at):
                 await self._more.wait()
 
@@ -100,7 +100,7 @@ async def test_new_rows_have_ids_with_the_next_offsets() -> None:
     log.add(0, "old/1")
     async with hub(log).subscribe("sensor_minute", (), None) as events:
         first = await anext(events)
-        assert (first.kind, json.loads(first.data)) == ("ping", {"table": "sensor_minute", "watermark": None})
+        assert (first.kind, json.loads(first.data)) == ("ping", {"table": "sensor_minute"})
         log.add(0, "s1/2", None, "s2/3")
         log.add(1, "s1/9")
         found = await next_events(events, 3)
@@ -182,8 +182,6 @@ async def test_prefix_restricts_live_and_missed_rows() -> None:
         log.add(1, "p8a/4", "p7a/5", "p8b/6")
         assert rows(await next_events(everything, 3)) == ["p8a/4", "p7a/5", "p8b/6"]
         assert rows(await next_events(restricted, 1)) == rows(await next_events(named, 1)) == ["p7a/5"]
-        pings = [json.loads((await anext(events)).data) for events in (everything, restricted)]
-        assert [ping["watermark"] is None for ping in pings] == [False, True]
 
 
 async def test_clients_share_one_reader() -> None:
@@ -319,15 +317,15 @@ def test_rows_of_other_keys_are_not_queued() -> None:
     assert follower.waiting[0].reached == {0: 499, 1: 500}
 
 
-async def test_heartbeat_contains_the_watermark() -> None:
+async def test_heartbeat_has_the_position_after_rows_of_other_keys() -> None:
     log = FakeLog()
     async with hub(log, heartbeat_seconds=0.05).subscribe("sensor_minute", ["nobody"], None) as events:
         await anext(events)
         log.add(0, "s/1", "s/2")
         async with asyncio.timeout(60):
-            while (ping := json.loads((await anext(events)).data))["watermark"] is None:
+            while (ping := await anext(events)).id != "0:2,1:0":
                 pass
-        assert ping == {"table": "sensor_minute", "watermark": "1970-01-01T00:02:00Z"}
+        assert (ping.kind, json.loads(ping.data)) == ("ping", {"table": "sensor_minute"})
 
 
 async def test_number_of_clients_is_limited() -> None:

@@ -1,28 +1,14 @@
-"""Conversion of result records to live rows, for all shipped tables: without ticks, with offsets and watermark."""
+"""Conversion of result records to live rows."""
 
-import io
 import json
-from typing import Any
 
-import fastavro
-import numpy as np
 import pytest
 
-from fluvial.base.formats.avro.decoder import Decoder
-from fluvial.base.formats.avro.schema import StaticSchemas
-from fluvial.base.formats.columnar.columns import spans_from_strings
-from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.errors import TransportError
-from fluvial.serving.api.live_topics import LiveRowEncoder, _TopicReader
-from support.running_sink import CATALOG, SCHEMA_ID, deletions, fetched
-
-PIPELINES = {p.name: p for p in CATALOG.engine.pipelines}
-SAMPLES = {
-    "string": "é,x", "long": 7, "int": 3, "double": 1.5, "boolean": True, "array<string>": ["a", "ü"],
-    "array<double>": [2.0, 0.5],
-}  # fmt: skip
+from fluvial.serving.api.live_topics import LiveViewEncoder, _TopicReader
+from support.running_sink import CATALOG, SENSOR_MINUTE, decoder, fetched, minute_changes
 
 
 class GrowingTopic:
@@ -49,45 +35,17 @@ async def test_reader_fails_if_partitions_are_added() -> None:
             pass
 
 
-def sample(name: str, avro: Any) -> Any:
-    if name in ("window_start", "window_end"):
-        return 1_772_366_400_000 + 60_000 * (name == "window_end")
-    if isinstance(avro, list):
-        return sample(name, avro[-1])
-    if isinstance(avro, dict) and avro["type"] == "array":
-        return SAMPLES[f"array<{avro['items']}>"]
-    return SAMPLES[avro["type"] if isinstance(avro, dict) else avro]
+def test_rows_and_deletions_are_encoded_and_other_records_are_skipped() -> None:
+    topic, stored = SENSOR_MINUTE.result_topic, ("é,x", 1_772_366_400_000, 1.5, 2, 7)
+    row, deletion = minute_changes([(stored, False), (stored, True)])
+    records = fetched(topic, [row._replace(value=None), row, row._replace(value=b"\0\0\0\0\1"), deletion])
+    encoder = LiveViewEncoder(CATALOG.views[0].layout, decoder(topic))
 
+    batch = encoder.of_columns(records, decoder(topic).decode(records), 5)
 
-def records(values: list[bytes | None], first: int) -> RecordColumns:
-    n = len(values)
-    spans, nothing = spans_from_strings(values), spans_from_strings([None] * n)
-    zeros = np.zeros(n, np.int64)
-    return RecordColumns("t", 2, np.arange(first, first + n), zeros, nothing, spans, zeros, first + n + 1)
-
-
-@pytest.mark.parametrize("table", sorted(PIPELINES))
-def test_rows_and_deletions_of_all_tables_are_encoded(table: str) -> None:
-    pipeline = PIPELINES[table]
-    schema = CATALOG.schema_of(pipeline.result_topic)
-    row = {f["name"]: sample(f["name"], f["type"]) for f in schema["fields"]}
-    out = io.BytesIO()
-    fastavro.schemaless_writer(out, schema, row)
-    value = b"\0" + SCHEMA_ID.to_bytes(4, "big") + out.getvalue()
-    texts = LiveRowEncoder(pipeline, schema, decoder := Decoder(schema, StaticSchemas({SCHEMA_ID: schema})))
-    found = records([None, value, b"\0\0\0\0\1", value], 10)
-    batch = texts.of_columns(found, decoder.decode(found), 15)
-    assert (batch.partition, batch.next_offset, batch.watermark_ms) == (2, 15, 1_772_366_460_000)
-    assert [r.next_offset for r in batch.rows] == [12, 14]
-    row_json = json.loads(batch.rows[0].json)
-    instants = {"window_start": "2026-03-01T12:00:00Z", "window_end": "2026-03-01T12:01:00Z"}
-    assert row_json == row | instants
-    parts = len(pipeline.table.partition_key)
-    assert batch.rows[0].key == ",".join(["é%2Cx"] * parts)
-
-    [deletion] = deletions(pipeline, decoder.decode(records([value], 0)).columns)
-    mixed = fetched(pipeline.result_topic, [deletion._replace(value=None), deletion._replace(headers=()), deletion])
-    _, deleted = texts.of_columns(mixed, decoder.decode(mixed), 3).rows
-    names = (*pipeline.key, "window_start", "window_end", "generation", "source_partition", "source_offset")
-    assert (deleted.kind, deleted.key, deleted.next_offset) == ("delete", batch.rows[0].key, 3)
-    assert json.loads(deleted.json) == {name: row_json[name] for name in names}
+    key = "é%2Cx,temperature"
+    assert [(one.kind, one.key, one.next_offset) for one in batch.rows] == [("row", key, 2), ("delete", key, 4)]
+    values, deleted = (json.loads(one.json) for one in batch.rows)
+    assert (values["window_start"], values["mean"], values["fluvial_generation"]) == ("2026-03-01T12:00:00Z", 1.5, 2)
+    names = ("sensor_id", "metric", "window_start", "fluvial_row", "fluvial_generation", "fluvial_offset")
+    assert deleted == {name: values[name] for name in names}

@@ -14,7 +14,7 @@ from support.sql_tables import MemoryStore, memory_database, random_rows
 
 POOL = ThreadPoolExecutor(2)
 ROWS = {"sensor_minute": [minute("s1", i) for i in range(10)]}
-API_PARTS = create_api(FakeReader(ROWS), pool=POOL, pipeline=lambda: {"topics": []})
+API_PARTS = create_api(FakeReader(ROWS), pool=POOL, status=lambda: {"topics": []})
 APP = api_app(API_PARTS)
 
 

@@ -14,8 +14,8 @@ import pyarrow.ipc
 import pytest
 
 from fluvial.base.web.keys import Grant, KeyFile
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.serving.api.access import SeriesById, series_by_id
+from fluvial.stream_apps.declare.shipped import load_shipped
 from fluvial.stream_apps.plan.graph import Catalog
 from support.api import ROWS, FakeReader, asked, minute, rfc, served
 
@@ -24,7 +24,7 @@ GRANTS = {
     "odd": Grant("odd", tables=("all-views",), prefix="a,b%"),
     "all": Grant("all", tables=("all-views",)),
 }
-BY_ID = series_by_id(Catalog([DECLARATION]), "social.posts:author_id")
+BY_ID = SeriesById(frozenset({"sensor_minute", "sensor_hour"}))
 SENSORS = ("p7/a", "p7/b", "p70", "p8/a", "a,b%c", "a,bc")
 PLANT = {"Authorization": "Bearer plant-7"}
 
@@ -44,17 +44,15 @@ def reader() -> FakeReader:
 
 @pytest.fixture
 async def http(reader: FakeReader) -> AsyncIterator[httpx.AsyncClient]:
-    async with served(reader, grants=GRANTS.get, by_id=BY_ID, pipeline=lambda: {"topics": ["p8"]}) as client:
+    async with served(reader, grants=GRANTS.get, by_id=BY_ID, status=lambda: {"topics": ["p8"]}) as client:
         yield client
 
 
-def test_prefixes_apply_to_tables_with_a_plain_record_key() -> None:
-    catalog = Catalog([DECLARATION])
+def test_prefixes_apply_to_the_shipped_views_with_a_plain_record_key() -> None:
+    catalog = Catalog([load_shipped("iot"), load_shipped("social")])
     sensors = {"sensor_minute", "sensor_hour", "sensor_latest"}
-    assert series_by_id(catalog, "social.posts:author_id") == SeriesById(
-        frozenset({*sensors, "sensor_readings"}), frozenset(sensors), frozenset({"sensor_readings"})
-    )
-    assert "author_sessions" in series_by_id(catalog, "").tables
+    assert series_by_id(catalog, "social.posts:author_id").tables & catalog.results.keys() == sensors
+    assert "raw:social_posts" in series_by_id(catalog, "").tables
     assert not sensors & series_by_id(catalog, "social.posts:author_id, iot.readings:sensor_id").tables
 
 

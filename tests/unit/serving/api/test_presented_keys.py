@@ -8,11 +8,10 @@ import pymysql
 import pytest
 
 from fluvial.base.web.keys import ANONYMOUS_READER, Grant
-from fluvial.deployment.monitoring.observations import PipelineView
+from fluvial.deployment.monitoring.observations import DeploymentStatus
 from fluvial.deployment.monitoring.paused_inputs import PausedInput
 from fluvial.deployment.monitoring.paused_views import PausedView
 from fluvial.deployment.monitoring.problems import assess
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.services.api import build_api
 from fluvial.services.local_serving import choose_api_auth
 from fluvial.serving.api.access import AccessControl, ReadAccess, series_by_id
@@ -82,7 +81,7 @@ def test_mysql_server_that_needs_no_key_obeys_the_password():
 )
 def test_stored_readings_are_events(permission, may_read):
     grant = Grant("reader", tables=(permission,))
-    access = ReadAccess(grant, series_by_id(Catalog([DECLARATION]), ""), lambda: grant)
+    access = ReadAccess(grant, series_by_id(Catalog([]), ""), lambda: grant)
     assert access.may_read("sensor_readings") == access.permissions.may_read("sensor_readings") == may_read
 
 
@@ -95,14 +94,14 @@ def test_view_with_the_name_of_the_stored_readings_is_a_view():
 @pytest.mark.parametrize(("key", "sees_errors"), [("views", False), ("everything", True)])
 async def test_status_quotes_events_only_for_a_key_that_may_read_them(key, sees_errors):
     status = replace(
-        PipelineView(0, None, (), (), (), (), (), (), (), ()),
+        DeploymentStatus(0, None, (), (), (), (), (), (), (), ()),
         paused_inputs=(PausedInput("pay", "worker", "pay", 1, (), "cents: 'secret-1' is no number", "discard it"),),
         paused_views=(PausedView("totals", ("pay[0]",), "ValueError: secret-2"),),
     )
     reader = FakeReader({})
     reader.key_lookups = None
     with ThreadPoolExecutor(2) as pool:
-        api = build_api(ApiSettings(), reader, pool, live=None, pipeline=lambda: assess(status), rules=tuple)
+        api = build_api(ApiSettings(), reader, pool, live=None, status=lambda: assess(status), rules=tuple)
         api.access_control = AccessControl(GRANTS.get, 0, None)
         async with api_client(api_app(api)) as http:
             text = (await http.get("/v1/status", headers={"Authorization": f"Bearer {key}"})).text

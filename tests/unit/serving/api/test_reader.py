@@ -1,20 +1,15 @@
 """The session of the API only sends SELECTs, prepares each once, and separates consistency levels."""
 
-from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 from cassandra import ConsistencyLevel
 
-from fluvial.base.query import QueryTable, TimeRange
 from fluvial.errors import SettingsError
 from fluvial.services.api import check_settings
-from fluvial.serving.api import reader as api_reader
 from fluvial.serving.api.reader import CassandraReader, NotASelectError, SelectSession, reading_settings
 from fluvial.settings import ApiSettings, CassandraSettings
 
-NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 SELECT = "SELECT a FROM k.t WHERE b = ?"
 
 
@@ -99,23 +94,6 @@ def test_probe_executes_a_select() -> None:
     session = RecordingSession()
     CassandraReader(session, "k").probe()
     assert session.sent[0].query_string.startswith("SELECT")
-
-
-def test_finest_table_with_rows_is_selected_and_cached(monkeypatch: pytest.MonkeyPatch) -> None:
-    names = ("sensor_readings", "sensor_minute", "sensor_hour")
-    raw, minute, hour = (QueryTable("k", n, (("id", "text"),), "day", "at", (("at", "timestamp"),)) for n in names)
-    filled, queried = {minute, hour}, []
-
-    def with_rows(_session: Any, tables: Sequence[QueryTable]) -> list[QueryTable]:
-        queried.extend(tables)
-        return [t for t in tables if t in filled]
-
-    monkeypatch.setattr(api_reader, "non_empty_tables", with_rows)
-    reader, short = CassandraReader(RecordingSession(), "k"), TimeRange(NOON, NOON + timedelta(minutes=5))
-    assert [reader.finest([raw, minute, hour], "sensor", short, 2_000) for _ in range(3)] == [minute] * 3
-    assert queried == [raw, minute, hour]
-    filled.clear()
-    assert CassandraReader(RecordingSession(), "k").finest([raw, minute, hour], "sensor", short, 2_000) == raw
 
 
 def test_separate_role_for_reading() -> None:

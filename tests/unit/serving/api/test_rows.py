@@ -2,7 +2,6 @@
 
 import asyncio
 import csv
-import dataclasses
 import gzip
 import io
 import json
@@ -17,7 +16,7 @@ import pytest
 
 from fluvial.base.query import QueryError
 from fluvial.serving.api.app import api_app
-from support.api import ROWS, SENSOR_MINUTE, Clock, FakeReader, api_client, asked, create_api, minute, rfc, served
+from support.api import ROWS, Clock, FakeReader, api_client, asked, create_api, minute, rfc, served
 
 
 @pytest.fixture
@@ -47,7 +46,8 @@ async def test_the_newest_rows_need_no_range(http: httpx.AsyncClient) -> None:
     parameters = {name: value for name, value in asked().items() if name not in ("from", "to")} | {"limit": 1}
     answer = await http.get(ROWS, params=parameters | {"order": "newest"})
     assert [row["mean"] for row in answer.json()["rows"]] == [29.5]
-    assert (await http.get(ROWS, params=parameters)).status_code == 400
+    assert (await http.get(ROWS, params=parameters)).json()["rows"][0]["mean"] == 0.5
+    assert (await http.get(ROWS, params={"table": "alerts", "key": "hot"})).status_code == 400
 
 
 async def test_rows_are_json_objects_with_utc_times(http: httpx.AsyncClient) -> None:
@@ -177,23 +177,12 @@ async def test_empty_response_is_200(http: httpx.AsyncClient, form: str) -> None
         assert pyarrow.ipc.open_stream(answer.content).read_all().num_rows == 0
 
 
-async def test_final_rows_have_an_etag(http: httpx.AsyncClient) -> None:
+async def test_whole_response_has_an_etag(http: httpx.AsyncClient) -> None:
     first = await http.get(ROWS, params=asked(end=30))
     etag = first.headers["etag"]
-    assert first.headers["cache-control"] == "private, max-age=60"
+    assert first.headers["cache-control"] == "private, no-cache"
     again = await http.get(ROWS, params=asked(end=30), headers={"If-None-Match": f'"x", W/{etag}'})
     assert (again.status_code, again.content, again.headers["etag"]) == (304, b"", etag)
-
-
-async def test_final_row_of_one_series_does_not_settle_others() -> None:
-    site = dataclasses.replace(SENSOR_MINUTE, key=(("sensor_id", "text"),), then=("metric",))
-    reader = FakeReader({"sensor_minute": [minute("s1", 0)]})
-    reader.tables = lambda: (site,)  # type: ignore[method-assign]
-    async with served(reader) as http:
-        answer = await http.get(ROWS, params=asked(end=1, key="s1"))
-        assert answer.headers["cache-control"] == "private, no-cache"
-        reader.rows["sensor_minute"].append(minute("s1", 0, metric="humidity"))
-        assert len((await http.get(ROWS, params=asked(end=1, key="s1"))).json()["rows"]) == 2
 
 
 async def test_response_with_cursor_has_no_etag(http: httpx.AsyncClient) -> None:
@@ -202,16 +191,11 @@ async def test_response_with_cursor_has_no_etag(http: httpx.AsyncClient) -> None
     assert "etag" not in part.headers
 
 
-async def test_early_rows_are_not_cached(http: httpx.AsyncClient, reader: FakeReader) -> None:
-    open_end = await http.get(ROWS, params=asked(end=31))
-    assert open_end.headers["cache-control"] == "private, no-cache"
-    assert "etag" in open_end.headers
-    reader.rows["sensor_minute"].append(minute("s1", 30, final=False))
-    early = await http.get(ROWS, params=asked(end=31))
-    assert "etag" not in early.headers
-    assert early.headers["cache-control"] == "private, no-cache"
-    other = await http.get(ROWS, params=asked(end=30), headers={"If-None-Match": open_end.headers["etag"]})
-    assert other.status_code == 200
+async def test_changed_rows_have_another_etag(http: httpx.AsyncClient, reader: FakeReader) -> None:
+    before = await http.get(ROWS, params=asked(end=31))
+    reader.rows["sensor_minute"].append(minute("s1", 30))
+    after = await http.get(ROWS, params=asked(end=31), headers={"If-None-Match": before.headers["etag"]})
+    assert (after.status_code, len(after.json()["rows"])) == (200, 31)
 
 
 async def test_resolution_depends_on_the_time_range(http: httpx.AsyncClient) -> None:
@@ -238,7 +222,7 @@ async def test_tables(http: httpx.AsyncClient) -> None:
     tables = {t["name"]: t for t in (await http.get("/v1/tables")).json()["tables"]}
     assert tables["sensor_minute"]["key"] == [{"name": "sensor_id", "type": "text"}, {"name": "metric", "type": "text"}]
     assert tables["sensor_minute"]["window_ms"] == 60_000
-    assert (tables["sensor_minute"]["final"], tables["alerts"]["final"]) == (True, False)
+    assert tables["alerts"]["window_ms"] is None
 
 
 async def test_series_are_paged(http: httpx.AsyncClient) -> None:
@@ -325,7 +309,7 @@ async def test_metrics_are_available_while_all_threads_are_busy(reader: FakeRead
     with ThreadPoolExecutor(1) as pool:
         pool.submit(free.wait, 60)
         try:
-            async with api_client(api_app(create_api(reader, pool=pool, pipeline=lambda: {"ok": True}))) as http:
+            async with api_client(api_app(create_api(reader, pool=pool, status=lambda: {"ok": True}))) as http:
                 async with asyncio.timeout(30):
                     assert (await http.get("/metrics")).status_code == 200
                     assert (await http.get("/v1/status")).json() == {"ok": True}

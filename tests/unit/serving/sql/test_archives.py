@@ -16,15 +16,19 @@ from fluvial.base.web.keys import Grant
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.api.app import api_app
 from fluvial.serving.sql import Database, ForbiddenTableError, Options, TooMuchToReadError
-from fluvial.serving.sql.results import table_schema
 from fluvial.settings import CassandraSettings, Settings, SqlSettings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
 from support.api import api_client
-from support.sql_tables import START, TABLES, MemoryStore, energy_catalog, row_of, sql_api
+from support.sql_tables import DECLARATIONS, START, MemoryStore, row_of, sql_api
 
 HOUR = timedelta(hours=1)
 READING = pa.schema({"meter": pa.string(), "event_time": pa.timestamp("us", "UTC"), "total": pa.float64()})
+METER_READINGS = """
+CREATE TABLE meter_readings (meter VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, total DOUBLE, power DOUBLE)
+WITH (key = 'meter', time = 'event_time');
+"""
+CATALOG = Catalog([Declaration.from_sql(DECLARATIONS + METER_READINGS)])
 
 
 def archive(folder, topic, content, schema, files):
@@ -44,7 +48,9 @@ def archive(folder, topic, content, schema, files):
 
 
 def version(sensor, hour, mean, **origin):
-    return row_of(START + hour * HOUR, sensor_id=sensor, metric="heat", mean=mean, **origin)
+    identity = {"fluvial_id": 0, "source_partition": 0, "fluvial_exact": "{}", "fluvial_deleted": False}
+    row = row_of(START + hour * HOUR, sensor_id=sensor, metric="heat", mean=mean, generation=0, source_offset=1)
+    return row | identity | origin
 
 
 @pytest.fixture(scope="module")
@@ -54,21 +60,21 @@ def database(tmp_path_factory):
     corrections = [
         version("a/1", 0, 10.0, source_offset=5),
         version("a/1", 0, 10.0, source_offset=5),
-        version("a/1", 1, 20.0, generation=1, source_offset=0),
-        version("a/1", 2, None, final=None),
+        version("a/1", 1, 20.0, source_offset=6),
+        version("a/1", 2, None, fluvial_deleted=True),
     ]
-    archive(folder, "fluvial.sensor_hour", "results", table_schema(TABLES["sensor_hour"]), [first, corrections])
+    archive(folder, "fluvial.sensor_hour", "results", pa.Table.from_pylist(first).schema, [first, corrections])
     days = [
         [{"meter": f"m{n % 2}", "event_time": START + (24 * d + n) * HOUR, "total": 1.0} for n in range(24)]
         for d in range(4)
     ]
     days[3].append({"decode_error": "unknown schema"})
-    archive(folder, "meter.readings", "events", READING, days)
-    archive(folder, "iot.readings", "records", pa.schema([]), [[{}]])
+    archive(folder, "meter_readings", "events", READING, days)
+    archive(folder, "readings", "records", pa.schema([]), [[{}]])
     settings = Settings(
         cassandra=CassandraSettings(results_archive=str(folder)), sql=SqlSettings(events_archive=str(folder))
     )
-    with Database(None, settings, energy_catalog(), store=MemoryStore({})) as database:
+    with Database(None, settings, CATALOG, store=MemoryStore({})) as database:
         yield database
 
 
@@ -101,21 +107,21 @@ def test_files_outside_of_the_conditions_do_not_count_as_read(database):
         database.query(counting + "event_time >= '2026-03-29'", max_read=24)
 
 
-def test_a_prefix_restricts_results_and_excludes_events_and_lookups(database):
+def test_a_prefix_restricts_results_and_excludes_events_and_tables(database):
     grant = Grant("tenant", prefix="b/", tables=("all-views",))
-    options = Options(permissions=ReadAccess(grant, series_by_id(energy_catalog(), ""), lambda: grant).permissions)
+    options = Options(permissions=ReadAccess(grant, series_by_id(CATALOG, ""), lambda: grant).permissions)
     assert database.collect("SELECT mean FROM archived_sensor_hour", options)[0].to_pylist() == [{"mean": 4}]
-    for table in ("events_meter_readings", "archived_site_day", "meters"):
+    for table in ("events_meter_readings", "meters"):
         with pytest.raises(ForbiddenTableError):
             database.collect(f"FROM {table}", options)
 
 
-def test_archived_events_and_lookups_need_the_permission_for_a_table(database):
+def test_archived_events_and_tables_need_the_permission_for_a_table(database):
     table, permission = "events_meter_readings", "table:meter_readings"
 
     def count_rows(name, *permissions):
         grant = Grant("reader", tables=permissions)
-        access = ReadAccess(grant, series_by_id(energy_catalog(), ""), lambda: grant)
+        access = ReadAccess(grant, series_by_id(CATALOG, ""), lambda: grant)
         return len(database.collect(f"FROM {name}", Options(permissions=access.permissions))[0])
 
     assert count_rows(table, permission) == count_rows(table, "all-tables") > 0
@@ -128,7 +134,7 @@ def test_archived_events_and_lookups_need_the_permission_for_a_table(database):
     ("table", "message"),
     [
         ("archived_sensor_minute", "has no archive of fluvial.sensor_minute"),
-        ("events_iot_readings", "not decoded events"),
+        ("events_readings", "not decoded events"),
     ],
 )
 def test_a_missing_or_undecoded_archive_is_an_error(database, table, message):
@@ -139,11 +145,11 @@ def test_a_missing_or_undecoded_archive_is_an_error(database, table, message):
 def test_only_what_has_been_archived_is_listed(database):
     for names in (database.query("SHOW TABLES")["name"].to_pylist(), database.schemas()):
         archived = [name for name in names if name.startswith(("archived_", "events_"))]
-        assert archived == ["archived_sensor_hour", "events_iot_readings", "events_meter_readings"]
+        assert archived == ["archived_sensor_hour", "events_meter_readings", "events_readings"]
 
 
 @pytest.mark.parametrize(
-    ("table", "status"), [("archived_sensor_minute", 404), ("events_social_posts", 404), ("events_iot_readings", 503)]
+    ("table", "status"), [("archived_sensor_minute", 404), ("events_meters", 404), ("events_readings", 503)]
 )
 async def test_clients_do_not_see_the_folder_of_an_archive(database, table, status):
     with ThreadPoolExecutor(1) as pool:

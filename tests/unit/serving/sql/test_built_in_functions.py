@@ -4,7 +4,6 @@ import pytest
 
 import fluvial
 from fluvial import Declaration
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.serving.sql import Database, StatementError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -33,7 +32,7 @@ def sketch_count(number: int) -> int:
 
 def test_declared_macros_and_functions_replace_built_in_ones(shared_store):
     sql = "CREATE MACRO Merge_Sketches(a, b) AS a + b; CREATE VIEW tags AS SELECT hashtags('#Öl') AS tags"
-    catalog = Catalog([DECLARATION, Declaration.from_sql(sql, functions=[sketch_count])])
+    catalog = Catalog([Declaration.from_sql(sql, functions=[sketch_count])])
     select = (
         "SELECT merge_sketches(1, 2) AS a, sketch_count(4) AS b, (SELECT len(distinct_sketch(1))) AS c, tags FROM tags"
     )

@@ -98,7 +98,7 @@ async def test_pages_of_the_api_have_the_same_rows(http, store, monkeypatch, ord
     assert [tuple(row.values()) for row in rows] == defined_rows(store, keys, hours, method, None)
 
 
-async def test_dates_of_a_calendar_table_are_local_and_its_days_are_filled(http):
+async def test_local_days_are_filled_across_a_change_of_the_clocks(http):
     days = {
         "table": "meter_day",
         "key": "flat-1",
@@ -106,8 +106,6 @@ async def test_dates_of_a_calendar_table_are_local_and_its_days_are_filled(http)
         "to": "2026-04-01",
         "columns": "window_end,used",
     }
-    in_utc = (await http.get("/v1/query", params=days)).json()["rows"]
-    assert [row["window_start"] for row in in_utc] == ["2026-03-28T23:00:00Z", "2026-03-30T22:00:00Z"]
     local = await http.get("/v1/query", params=days | {"zone": "Europe/Berlin", "fill": "zero", "format": "csv"})
     assert local.text.replace('"', "").splitlines()[1:] == [
         "2026-03-29T00:00:00+01:00,2026-03-30T00:00:00+02:00,3",
@@ -139,10 +137,9 @@ async def test_the_api_names_the_invalid_parameter(http, parameters, where):
         ("fill_gaps('sensor_hour', 'zero') WHERE window_start > '2026-03-28'", "needs the start and the end"),
         ("fill_gaps('sensor_hour', 'mean')", "use null, zero, previous, linear"),
         ("fill_gaps(sensor_hour, 'zero')", "in single quotes"),
-        ("fill_gaps('site_day', 'zero')", "several rows per window"),
-        ("fill_gaps('machine_hour', 'zero')", "no pipeline with tumbling"),
-        ("fill_gaps('sensor_hour', 'zero', step := '1h')", "whose windows are its step"),
-        ("fill_gaps('series', 'zero')", "is no view or pipeline"),
+        ("fill_gaps('sensor_latest', 'zero')", "the step between its values of window_start is unknown"),
+        ("fill_gaps('alerts', 'zero')", "is no view"),
+        ("fill_gaps('series', 'zero')", "is no view"),
     ],
 )
 def test_sql_names_what_cannot_be_filled(database, source, message):
@@ -150,10 +147,17 @@ def test_sql_names_what_cannot_be_filled(database, source, message):
         database.query(f"FROM {source}")
 
 
-def test_a_statement_has_the_zone_of_its_calendar_tables(database):
+def test_a_statement_is_in_utc_unless_it_names_a_zone(database):
     statement = "SELECT window_start, used FROM meter_day WHERE window_start >= '2026-03-29' ORDER BY 1 LIMIT 1"
-    [row] = database.query(statement).to_pylist()
+    [row] = database.query(statement, zone="Europe/Berlin").to_pylist()
     assert (row["window_start"].isoformat(), row["used"]) == ("2026-03-29T00:00:00+01:00", 3)
-    assert database.query(statement, zone="UTC")["used"].to_pylist() == [4]
+    assert database.query(statement)["used"].to_pylist() == [4]
     with pytest.raises(StatementError, match='did you mean "Europe/Berlin"'):
         database.query(statement, zone="Berlin")
+
+
+def test_filled_rows_are_not_final(database):
+    rows = database.query(
+        "FROM fill_gaps('sensor_hour', 'previous') WHERE window_start::DATE = '2026-03-30'"
+    ).to_pylist()
+    assert {(row["filled"], row["final"]) for row in rows} == {(True, False), (False, True)}

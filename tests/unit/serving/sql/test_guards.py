@@ -13,7 +13,7 @@ from fluvial.base.web.keys import Grant
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.sql import ForbiddenTableError, LimitError, Options, StatementError, UnknownTableError
 from fluvial.serving.sql.sandbox import Deadline, Sandbox
-from support.sql_tables import CompleteTables, energy_catalog, memory_database, unordered
+from support.sql_tables import CompleteTables, memory_database, sensor_catalog, unordered
 
 ENDLESS = "SELECT sum(hash(a.range, b.range) % 2) FROM range(10000000) a, range(10000000) b"
 
@@ -188,7 +188,7 @@ def test_mistakes_are_named(database, statement, message):
 
 
 def options_of(grant: Grant) -> Options:
-    return Options(permissions=ReadAccess(grant, series_by_id(energy_catalog(), ""), lambda: grant).permissions)
+    return Options(permissions=ReadAccess(grant, series_by_id(sensor_catalog(), ""), lambda: grant).permissions)
 
 
 PREFIXED = options_of(Grant("tenant", prefix="a/", tables=("all-views",)))
@@ -221,7 +221,8 @@ def own_rows(shared_store):
 )
 def test_with_a_prefix_other_rows_do_not_exist(database, store, own_rows, statement):
     assert unordered(database.collect(statement, PREFIXED)[0]) == unordered(own_rows.query(statement, "UTC"))
-    assert all(key.startswith("a/") for table, key, *_ in store.partitions if table != "alerts")
+    # The keys of a view without a time in its primary key are in no catalogue, so it is scanned.
+    assert all(key.startswith("a/") for table, key, *_ in store.partitions if table not in ("alerts", "sensor_latest"))
 
 
 def test_a_prefix_restricts_series_and_filled_tables(database):
@@ -233,7 +234,7 @@ def test_a_prefix_restricts_series_and_filled_tables(database):
 @pytest.mark.parametrize(
     ("options", "table", "readable"),
     [
-        (PREFIXED, "site_day", {"alerts", "meter_day", "sensor_hour", "sensor_latest", "sensor_minute", "series"}),
+        (PREFIXED, "site_day", {"alerts", "sensor_hour", "sensor_latest", "sensor_minute", "series"}),
         (options_of(Grant("hours", tables=("sensor_hour",))), "sensor_minute", {"sensor_hour", "series"}),
     ],
 )

@@ -137,8 +137,6 @@ def test_translated_conditions_reach_the_store(client, store):
 
 def test_the_session_has_a_zone_and_a_limit(client):
     statement = "SELECT min(window_start) FROM meter_day"
-    assert fetch(client, statement) == [(datetime(2026, 3, 27),)]
-    fetch(client, "SET time_zone = 'UTC'")
     assert fetch(client, statement) == [(datetime(2026, 3, 26, 23),)]
     for zone, hour in (("Europe/Berlin", 0), ("+03:00", 2)):
         fetch(client, "SET time_zone = %s", zone)
@@ -148,7 +146,7 @@ def test_the_session_has_a_zone_and_a_limit(client):
     assert fetch(client, "SELECT @@time_zone, @@max_read, DATABASE()") == [("+03:00", None, "fluvial")]
     fetch(client, "SET max_read = 5")
     with pytest.raises(pymysql.Error, match=r"would read about .* allow it with SET max_read = \d+"):
-        fetch(client, "SELECT count(*) FROM sensor_minute")
+        fetch(client, "SELECT count(*) FROM sensor_minute WHERE window_start > '2026-01-01'")
 
 
 # The variables that drivers and tools read when they connect.
@@ -319,7 +317,5 @@ def test_jdbc_lists_tables_and_columns_and_queries(secured, first_row, tmp_path)
     printed = java_programs.run_java(SUPPORT / "JdbcClient.java", driver, tmp_path, url, KEY, BY_SENSOR, "b'1")
     catalogs, tables, columns, keys, rows = printed.splitlines()
     assert (catalogs, tables, keys) == ("catalogs fluvial", " ".join(["tables", *ALL_TABLES]), "keys")
-    assert columns.startswith(
-        "columns meter VARCHAR window_start DATETIME window_end DATETIME used DOUBLE duplicates BIGINT"
-    )
+    assert columns.startswith("columns meter VARCHAR window_start DATETIME window_end DATETIME used DOUBLE final BIT")
     assert rows == f"rows b'1 {first_row['window_start']:%Y-%m-%dT%H:%M} {first_row['count']} true"

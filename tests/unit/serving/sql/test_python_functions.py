@@ -7,7 +7,6 @@ import pytest
 
 import fluvial
 from fluvial import Declaration
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.serving.sql import Database, LimitError, StatementError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -28,7 +27,7 @@ def invert(number: int) -> float:
 @pytest.fixture(scope="module")
 def catalog():
     saved = "CREATE MACRO percent(x) AS 100 * invert(x); CREATE VIEW shares AS SELECT percent(4) AS share"
-    return Catalog([DECLARATION, Declaration.from_sql(saved, functions=[describe_hour, invert])])
+    return Catalog([Declaration.from_sql(saved, functions=[describe_hour, invert])])
 
 
 @pytest.fixture(scope="module")

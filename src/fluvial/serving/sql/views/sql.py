@@ -190,6 +190,8 @@ def _test_cells(layout: ViewLayout, alternative: Alternative) -> Iterator[KeyTes
         sql_type = dict(layout.columns)[name]
         values = alternative.values_of(name)
         if values is not None and sql_type != "JSON":
+            if sql_type == "VARCHAR":
+                values = frozenset(value for value in values if str(value).startswith(alternative.prefix_of(name)))
             cells = store_keys(layout, pa.table({name: pa.array(map(str, values), pa.string())}))
             yield KeyTest(name, "in", frozenset(cells[name].to_pylist()))
         elif sql_type == "VARCHAR" and (prefix := alternative.prefix_of(name)):
