@@ -174,10 +174,9 @@ def test_alerts_of_a_rule_outlast_its_rebuild_and_resolve_when_it_is_removed(sit
     site.run()
     firing = list_firing_alerts(site)
     assert firing == [("high", sensor) for sensor in SENSORS]
-    alerts = site.rows("alerts")
 
     site.run("apply", "--rebuild", "alert_high")
-    assert site.rows("alerts") == alerts
+    assert [(row["state"], row["generation"]) for row in site.rows("alerts")] == [("firing", 0)] * len(SENSORS)
 
     site.declare(bounds=())
     assert "resolve its firing alerts (3)" in site.run("apply").out

@@ -128,15 +128,19 @@ def test_missing_rows_are_reported_until_they_are_back(deployed: Deployment, cap
     table, results, lost = deployed.minute.name, deployed.minute.result_topic, [("table lost", "", False)]
     keyspace = deployed.settings.cassandra.keyspace
     with connected(deployed.settings.cassandra, "write", keyspace=keyspace) as session:
-        rows = [row.json for row in session.execute(f"SELECT JSON * FROM {table}")]
+        versions = (row[0] for row in session.execute(f"SELECT WRITETIME(count) FROM {table}"))
+        rows = list(zip((row.json for row in session.execute(f"SELECT JSON * FROM {table}")), versions, strict=True))
 
-        def restore(backup: list[str]) -> None:
-            session.execute(f"TRUNCATE {table}", timeout=60)
+        def insert(backup: list[tuple[str, int]]) -> None:
             for row in backup:
-                session.execute(f"INSERT INTO {table} JSON %s USING TIMESTAMP 0", (row,))
+                session.execute(f"INSERT INTO {table} JSON %s USING TIMESTAMP %s", row)
+
+        def restore(backup: list[tuple[str, int]]) -> None:
+            session.execute(f"TRUNCATE {table}", timeout=60)
+            insert(backup)
 
         assert kinds(deployed) == []
-        restore(rows[10:])  # without the newest rows
+        restore(rows[:3])
         assert kinds(deployed) == lost
 
         # The newest rows do not hide the loss of the earlier ones.
@@ -147,9 +151,8 @@ def test_missing_rows_are_reported_until_they_are_back(deployed: Deployment, cap
         assert "`fluvial apply`" in caplog.text
         assert kinds(deployed) == lost
 
-        for part, expected in ((rows[:-1], lost), (rows[-1:], [])):  # the oldest row is the last one to come back
-            for row in part:
-                session.execute(f"INSERT INTO {table} JSON %s USING TIMESTAMP 0", (row,))
+        for part, expected in ((rows[::2], lost), (rows[1::2], [])):
+            insert(part)
             start_sink(deployed)
             assert kinds(deployed) == expected
 

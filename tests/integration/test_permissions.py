@@ -200,7 +200,7 @@ def test_services_need_no_other_permissions(secured: Secured) -> None:
 
         def checkpointed_events() -> int:
             ledger = read_ledger(audit, load_catalog(audit))
-            return sum(line.aggregated for line in ledger if line.name == "table:iot_readings")
+            return sum(line.aggregated for line in ledger if line.name == "minutes")
 
         wait_for(lambda: checkpointed_events() >= len(readings) + len(events), "the checkpoints cover all events")
         secured.commands("audit").run("audit", "minutes", "--recompute")

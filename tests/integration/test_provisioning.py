@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.schema_registry import SchemaRegistryClient
 
-from fluvial import Pipeline, Topic, Tumbling
+from fluvial import Pipeline, Table, Topic, Tumbling
 from fluvial.base.cassandra import connected
 from fluvial.base.formats.avro.schema import UnknownSchemaError
 from fluvial.base.formats.durations import MINUTE_MS
@@ -23,7 +23,6 @@ from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.errors import SchemaError
 from fluvial.settings import RegistrySettings, Settings
 from fluvial.stream_apps.declare.declaration import Declaration
-from fluvial.stream_apps.declare.tables import Table
 from fluvial.stream_apps.plan.graph import Catalog
 from support.servers import drop_keyspace
 from support.transport import change_topic_setting

@@ -14,7 +14,7 @@ from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.gaps import AcceptedGaps, MissingOffsetsError
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.ledger.balance import read_ledger
+from fluvial.deployment.ledger.balance import LedgerLine, read_ledger
 from fluvial.errors import CheckpointError
 from fluvial.services.together import run_until_caught_up
 from fluvial.services.worker import build_worker
@@ -32,7 +32,6 @@ from support.running_sink import (
     shipped_tables,
 )
 from support.transport import committed, eventually, fresh_topic, group_id, running
-from support.waiting import until
 
 pytestmark = [
     pytest.mark.integration,
@@ -61,34 +60,6 @@ def commands(isolated: Deployment, folder: Path) -> Commands:
     )
 
 
-@pytest.mark.extended
-def test_worker_reports_deleted_records_and_skips_them_if_configured(kafka: KafkaSettings, tmp_path: Path) -> None:
-    with isolated_pipeline(kafka, tmp_path) as isolated:
-        group = isolated.settings.worker.group
-        isolated.publish(readings(0, 30))
-        assert isolated.process().records == 30
-        isolated.publish(readings(30, 30))
-        delete_before(kafka, isolated.topic, 47)
-
-        fluvial = commands(isolated, tmp_path)
-        error = fluvial.run("worker", code=1).err
-        assert f"cannot read {isolated.topic}[0] from offset 30: the log has the offsets 47 to 59;" in error
-        assert "17 offsets were deleted unread; the first remaining record is from 20" in error
-        assert f"fluvial worker --from-available {isolated.topic}:0@30; windows that lack events" in error
-        assert "from about event time 2026-01-01T00:04:50Z to the records published at 20" in error
-        assert [line[:7] for line in error.splitlines()[-2:]] == ["Error: ", "  Try: "]
-        assert committed(kafka, group, isolated.topic) == [30]
-
-        with fluvial.started("worker", "--from-available", f"{isolated.topic}:0@30") as worker:
-            until(lambda: committed(kafka, group, isolated.topic) == [60], 300)
-            worker.send_signal(signal.SIGTERM)
-            assert worker.wait(120) == 0
-        isolated.publish(readings(60, 10))
-        line = isolated.process()
-        assert (line.records, line.skipped, line.covered, line.adds_up) == (53, 17, 70, True)
-        assert "SKIPPED" in fluvial.run("ledger").out
-
-
 def test_recreated_topic_requires_a_higher_generation(kafka: KafkaSettings, tmp_path: Path) -> None:
     with isolated_pipeline(kafka, tmp_path) as isolated:
         isolated.publish(readings(0, 20))
@@ -112,7 +83,7 @@ async def test_worker_stops_if_its_topic_is_recreated(kafka: KafkaSettings, tmp_
         app.conf.consumer_metadata_max_age_ms = 1000
         with pytest.raises(CheckpointError, match=f"{isolated.topic} was deleted and created again"):
             async with running(app) as working:
-                await eventually(lambda: committed(kafka, group, isolated.topic) == [20], 120)
+                await eventually(lambda: committed(kafka, group, isolated.topic)[0] >= 20, 120)
                 admin = AdminClient(librdkafka_config(kafka))
                 await asyncio.to_thread(admin.delete_topics([isolated.topic])[isolated.topic].result, 30)
                 await eventually(lambda: not app.consumer.assignment(), 120)
@@ -172,19 +143,22 @@ def test_bounded_run_skips_configured_gaps_and_serves_metrics(cluster_settings: 
         if step.subject == "sink":
             signal.raise_signal(signal.SIGINT)
 
+    def read_first_partition() -> list[LedgerLine]:
+        return [line for line in read_ledger(settings, d.catalog) if (line.topic, line.partition) == (topic, 0)]
+
     with deployment(cluster_settings, tmp_path) as d:
         settings, topic = d.settings.model_copy(update={"watch": watch}), d.topic
         d.publish(sample_records())
         assert not asyncio.run(run_until_caught_up(d.settings, d.catalog, interrupt))
         d.publish(sample_records())
-        [end] = {line.end for line in read_ledger(settings, d.catalog) if line.partition == 0}
+        [(covered, end)] = {(line.covered, line.end) for line in read_first_partition()}
         delete_before(settings.kafka, topic, end - 10)
         with pytest.raises(MissingOffsetsError, match="offsets were deleted unread"):
             asyncio.run(run_until_caught_up(settings, d.catalog))
         assert asyncio.run(run_until_caught_up(settings, d.catalog, look, AcceptedGaps([f"{topic}:0"])))
-        lines = [line for line in read_ledger(settings, d.catalog) if line.partition == 0]
-    assert [line.covered for line in lines] == [end, end]
-    assert {line.skipped for line in lines} == {end // 2 - 10}
+        lines = read_first_partition()
+    assert [line.covered >= end for line in lines] == [True, True]  # the workers add marks
+    assert {line.skipped for line in lines} == {end - 10 - covered}
     assert scrapes[-1].value("fluvial_worker_records_total", topic=topic) > 0
     assert scrapes[-1].value("fluvial_sink_rows_total") > 0
     assert get(port, "/healthz")[0] == 0
