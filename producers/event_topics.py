@@ -28,6 +28,8 @@ from fluvial.stream_apps.plan.graph import Catalog
 Kind = Literal["text", "number", "integer", "time", "texts", "numbers", "typed", "unsupported"]
 
 _RANGES = {"int": (-(1 << 31), (1 << 31) - 1), "long": (-(1 << 63), (1 << 63) - 1), "boolean": (0, 1)}
+# The shipped views group by these.
+_BUILT_IN_LABELS = {"fluvial.iot.SensorReading": ("site",), "fluvial.social.SocialPost": ("network",)}
 _PER_SECOND = {"timestamp-millis": 1_000, "timestamp-micros": 1_000_000}
 
 
@@ -155,7 +157,7 @@ class EventIdentity:
 class EventTopic:
     """An event topic: its schema, record key and time field, and whether it is declared.
 
-    ``labels`` are the fields by which events are identified. By the ``identity``, its table drops repetitions.
+    ``labels`` are the fields by which events are grouped or identified. By the ``identity``, its table drops repetitions.
     """
 
     topic: str
@@ -218,8 +220,11 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
     identifying = model.identity_scope if model else ()
     not_empty = frozenset({key, *(name for name in identifying if fields[name].required)})
     labels = {name for name in fields if name.endswith("_id")}
+    labels.update(_BUILT_IN_LABELS.get(event or (model.event if model else ""), ()))
     if model is None:
         return EventTopic(topic, schema, key, "event_time", not_empty, declared=False, labels=frozenset(labels))
+    readers = (view for view in catalog.views if any(table.topic == topic for table in view.tables.values()))
+    labels.update(name for view in readers for name in view.declared.key or () if name in fields)
     if identity := _find_identity(model, set(fields)):
         labels.update(identity.scope, identity.choices)
     return EventTopic(

@@ -21,6 +21,7 @@ def format_table(table: SqlTable) -> str:
         "key": table.key,
         "time": table.time,
         "identity": ", ".join(table.identity_columns),
+        "on_conflict": "ignore" if table.ignores_conflicts else None,
     }
     if (source := table.source) is not None:
         options |= {

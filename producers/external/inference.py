@@ -139,9 +139,18 @@ class Suggestion:
         if self.primary_key:
             return SqlTable(name, name, columns, primary_key=self.primary_key, source=topic.source)
         identity = (*topic.identity, topic.event_time) if topic.identity and topic.identity_has_time else topic.identity
-        return SqlTable(
+        table = SqlTable(
             name, name, columns, topic.key, topic.event_time, tuple(dict.fromkeys(identity)), source=topic.source
         )
+        return replace(table, ignores_conflicts=_repeats_with_other_time(topic))
+
+
+def _repeats_with_other_time(topic: Topic) -> bool:
+    """Return whether each repetition of an event would be a conflict, because Kafka gives it a new timestamp."""
+    assert topic.source is not None
+    return (
+        bool(topic.identity) and not topic.identity_has_time and topic.source.fields.get(topic.event_time) == TIMESTAMP
+    )
 
 
 def suggest(
@@ -193,6 +202,10 @@ def suggest(
         view = replace(proposal.view, zone=name_zone(parse_zone(time_zone)) if time_zone else None)
         topic = _with_identity(topic, proposal.identity.names)
         notes.append(proposal.identity.note)
+        if _repeats_with_other_time(topic):
+            notes.append(
+                "a repeated record has another timestamp, so on_conflict = 'ignore' keeps only the first of an id"
+            )
         if view.has_calendar_grain and time_zone is None:
             notes.append(UTC_DAYS_NOTE)
     schema = {"type": "record", "name": event, "fields": [f.as_avro() for f in fields]}

@@ -8,19 +8,17 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from fluvial.base.query import QueryTable, TimeRange, plan
+from fluvial.base.query import TimeRange, plan
+from fluvial.base.query.tables import describe_view
+from fluvial.base.results.layout import ViewLayout
 from fluvial.cli import main
 from fluvial.cli.query import draw_in_terminal
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.services.feed import source_of
 
-TABLE = QueryTable(
-    "ks",
-    "sensor_minute",
-    (("sensor_id", "text"),),
-    "day",
-    "window_start",
-    (("sensor_id", "text"), ("day", "date"), ("window_start", "timestamp"), ("mean", "double")),
+COLUMNS = (("sensor_id", "VARCHAR"), ("window_start", "TIMESTAMP WITH TIME ZONE"), ("mean", "DOUBLE"))
+TABLE = describe_view(
+    "ks", "sensor_minute", ViewLayout("sensor_minute", COLUMNS, ("sensor_id",), "window_start", "day", 0)
 )
 
 

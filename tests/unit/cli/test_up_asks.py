@@ -9,12 +9,18 @@ import pytest
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.operations.apply.outcome import Applied
 from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
+from fluvial.operations.apply.run import apply_declarations
 from fluvial.settings import DECLARATIONS_FILE, Settings
 from support.commands import Commands, environment
 
 CATALOG = mock.Mock(tables={}, notices=(), select_notices=lambda names: (), external_topics=lambda names: ())
 REMOVAL = Change("totals", "remove", 0)
 LOSS = Change("t", "alter", 0, losses=("some values",))
+
+
+def apply_without_conversion(settings, catalog, options, dialog):
+    apply_declarations(settings, catalog, options, dialog)
+    return catalog
 
 
 @pytest.mark.parametrize(
@@ -43,6 +49,7 @@ def test_up_asks_when_it_must(tmp_path, change, answer, options, is_applied):
         mock.patch("fluvial.cli.local_declarations.require"),
         mock.patch("fluvial.cli.local_declarations.hold_command_lease", return_value=nullcontext()),
         mock.patch("fluvial.cli.change._load", return_value=(Settings(), CATALOG, PlanOptions())),
+        mock.patch("fluvial.operations.upgrade.conversion.convert_and_apply", apply_without_conversion),
         mock.patch.multiple(
             "fluvial.operations.apply.run",
             Journal=lambda _: mock.Mock(operation=None),

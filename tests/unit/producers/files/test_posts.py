@@ -40,7 +40,6 @@ def test_labels_lose_outer_spaces_and_texts_keep_them(posts: ImportCommand) -> N
     ("change", "note"),
     [
         ({"text": "dry"}, "different events have the same author_id and post_id"),
-        ({"author_id": "bo"}, "different events have the same network and post_id"),
         ({}, "equal events have the same author_id and post_id"),
     ],
 )

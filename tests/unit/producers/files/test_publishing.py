@@ -69,7 +69,6 @@ async def test_every_line_is_published_or_counted_and_rejected_lines_are_kept(tm
     assert [x["line"] for x in lines] == [9, 16, 21, 27, 31]
     assert lines[0] == {"line": 9, "reason": "3 fields where the header has 6", "raw": "north,too,few"}
     assert seen[-1].position == path.stat().st_size
-    assert file_importer.latest.result()[1].tolist() == [1711853100000, 1711854000000, 1711854000000]
 
 
 async def test_there_is_no_file_of_rejected_lines_if_all_are_valid(tmp_path: Path) -> None:

@@ -53,14 +53,14 @@ def test_foreign_reading_of_a_meter_cancels_out() -> None:
 def test_view_of_a_topic_has_the_identity_and_the_mean(labels: Record) -> None:
     records = [labels | {"time": time, "temperature": n % 2 + 0.5} for n, time in enumerate(list_hours(24))]
     twice = {"events": [ExternalRecord(record) for record in 2 * records]}
-    assert read_columns(infer_topic(records), twice, "events", "avg_temperature") == [(24, 1.0)]
+    assert read_columns(infer_topic(records), twice, "row_count", "avg_temperature") == [(24, 1.0)]
 
 
 def test_repeat_with_a_later_timestamp_counts_once() -> None:
     records = [{"event_id": f"e{n}", "amount": 1.5} for n in range(20)]
     start_ms = int(START.timestamp() * 1_000)
     twice = {"events": [ExternalRecord(record, None, start_ms + n) for n, record in enumerate(2 * records)]}
-    assert read_columns(infer_topic(records), twice, "events", "total_amount") == [(20, 30.0)]
+    assert read_columns(infer_topic(records), twice, "row_count", "total_amount") == [(20, 30.0)]
 
 
 @pytest.mark.parametrize(("zone", "hours_ahead"), [("Europe/Berlin", 1), ("+01:00", 1), ("-04:00", -4)])
