@@ -20,7 +20,7 @@ from fluvial.services.together import run_until_caught_up
 from fluvial.services.worker import build_worker
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
 from support.commands import Commands, environment
-from support.deployment import Deployment, deployment, isolated_pipeline, reading, sample_records
+from support.deployment import BASE, Deployment, deployment, isolated_pipeline, reading, reading_record, sample_records
 from support.metrics_port import Scrape, free_port, get, scrape
 from support.running_sink import (
     MINUTE_TARGET,
@@ -150,7 +150,7 @@ def test_bounded_run_skips_configured_gaps_and_serves_metrics(cluster_settings: 
         settings, topic = d.settings.model_copy(update={"watch": watch}), d.topic
         d.publish(sample_records())
         assert not asyncio.run(run_until_caught_up(d.settings, d.catalog, interrupt))
-        d.publish(sample_records())
+        d.publish([reading_record("s0", BASE + number, 1.0, 2_000 + number, 0) for number in range(30)])
         [(covered, end)] = {(line.covered, line.end) for line in read_first_partition()}
         delete_before(settings.kafka, topic, end - 10)
         with pytest.raises(MissingOffsetsError, match="offsets were deleted unread"):
