@@ -137,7 +137,9 @@ class Deployment:
 class Result:
     """What a run made. ``tables`` has the rows of each view by its name, as Cassandra would hold them.
 
-    A row has the columns of the view's ``SELECT``; times are in UTC. Rows are in the order of their keys and times.
+    A row has the columns of the view's ``SELECT``; times are in UTC. Rows are sorted by their keys, and then by the
+    ``order`` that their SQL declares, or by their times. Those of Python declarations and of shipped views begin with the
+    oldest window.
 
     ``alerts`` has the stored alerts, in the order of ``rule``, ``key`` and ``window_start``. Their ``state`` is
     "firing", "resolved" or "suppressed".
@@ -205,7 +207,7 @@ class MemoryWorker:
         self._logs: dict[tuple[str, int], list[PlainRecord]] = {place: [] for place in self._stages}
         # The given events with their numbers, by topic, partition and offset.
         self._events: dict[tuple[str, int, int], tuple[int, Event]] = {}
-        self._views = {view.name: MemoryViewTable(view, clock_ms) for view in deployment.catalog.views}
+        self._views = _create_tables(deployment.catalog, clock_ms)
         # By rule, key and the start of the window.
         self._alerts: dict[tuple[str, str, datetime], dict[str, Any]] = {}
         self._invalid: list[tuple[int, InvalidEvent]] = []
@@ -333,6 +335,18 @@ class MemoryWorker:
         for changes in output.changes:
             for view_table in self._views.values():
                 view_table.apply(changes)
+
+
+def _create_tables(catalog: Catalog, clock_ms: int) -> dict[str, MemoryViewTable]:
+    """Return an empty table for each view.
+
+    Where fluvial has written the SQL, a test expects windows of any age, in the order of time. These only expire in a timeline.
+    """
+    written = {view.name for one in catalog.declarations if one.sql and one.sql.origin != "user" for view in one.views}
+    tables = {view.name: MemoryViewTable(view, 0 if view.name in written else clock_ms) for view in catalog.views}
+    for name in written & tables.keys():
+        tables[name].sort_by_windows()
+    return tables
 
 
 def _key_bytes(value: Any) -> bytes | None:

@@ -43,7 +43,7 @@ def run(
             topics, a dict of such events by topic or table. Under the name of an `External` topic, its raw records: each is an
             `ExternalRecord`, or only its value. All of them arrive at once, and none expire. To let time pass between them,
             give a timeline: a list of `At`.
-        until: ``now()`` in views, which also decides which windows are ``final`` and which rows are past their
+        until: ``now()`` in views, which also decides which windows are ``final`` and which rows of SQL views are past their
             ``retention``. By default it is the present, or the last time of a timeline.
         topic: the topic or table of the events, instead of a dict.
         lookups: rows of changing tables by their names, which arrive before the events. Those of a `Lookup` have its key, its

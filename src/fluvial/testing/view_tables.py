@@ -58,6 +58,10 @@ class MemoryViewTable:
             for key in compress(times, is_expired):
                 del self._rows[key]
 
+    def sort_by_windows(self) -> None:
+        """Ignore the declared order: sort by the columns from left to right, which begin with the key and the window."""
+        self._order = dict.fromkeys(self._columns, "asc")
+
     def list_rows(self) -> list[dict[str, Any]]:
         """Return the rows sorted by the key, by the declared order or else the time, and by the other columns."""
         rows = list(self._rows.values())

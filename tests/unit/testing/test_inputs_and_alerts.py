@@ -63,20 +63,22 @@ def cells(result):
     return [(row["fridge"], row["window_start"], row["c"]) for row in result.rows]
 
 
-def test_alerts_are_raised_and_resolved():
+def test_rules_have_the_alerts_that_are_active_in_the_end():
     declaration = declare(WARM, AlertRule("silent", "minutes", Silence(60 * MINUTE)))
     assert alerts_of(declaration, [reading(0, 9), reading(1, 4), reading(2, 9)]) == [
-        ("silent", "a", 2, "firing"),
-        ("warm", "a", 0, "resolved"),
+        ("silent", "a", (END - NINE) // MINUTE, "firing"),
         ("warm", "a", 2, "firing"),
     ]
 
 
 @pytest.mark.parametrize("record_key", ["fridge", None])
-def test_late_events_raise_and_withdraw_alerts(record_key):
-    events = [reading(0, 9), *(reading(minute, 4) for minute in range(10, 40)), reading(0, 1), reading(5, 20)]
+def test_late_events_raise_and_resolve_alerts(record_key):
+    timeline = [
+        testing.At(END, [reading(0, 9), reading(1, 4, "b")]),
+        testing.At(END, [reading(0, 1), reading(1, 20, "b")]),
+    ]
     declaration = declare(WARM, source=replace(READINGS, key=record_key))
-    assert alerts_of(declaration, events) == [("warm", "a", 5, "resolved")]
+    assert alerts_of(declaration, timeline) == [("warm", "a", 0, "resolved"), ("warm", "b", 1, "firing")]
 
 
 @pytest.mark.parametrize(

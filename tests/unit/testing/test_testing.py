@@ -54,6 +54,11 @@ def test_time_closes_windows(declaration: Declaration) -> None:
     assert row["final"] is True
 
 
+def test_old_windows_do_not_expire(declaration: Declaration) -> None:
+    expiring = replace(STORE_HOUR, table=Table("store_hour", ("store",), retention_days=1))
+    assert len(run(expiring, [order(NINE)], schema_dir=declaration.schema_dir).rows) == 1
+
+
 def test_late_events_count_and_dead_letters_are_returned_with_their_cause(declaration: Declaration) -> None:
     late, bad = order(NINE - timedelta(hours=3)), order(NINE, float("nan"))
     result = run(declaration, [order(NINE), late, bad])
@@ -101,7 +106,7 @@ def test_a_declaration_of_several_topics_needs_the_name_of_one(topic: str | None
 @pytest.mark.slow
 def test_rows_are_correct_after_simulated_failures(declaration: Declaration) -> None:
     events = [order(NINE + timedelta(minutes=3 * i), i / 10, order_id=str(i % 70)) for i in range(80)]
-    logs = [simulate(declaration, events, seed=seed, until="2026-03-04") for seed in (1, 2)]
+    logs = [simulate(declaration, events, seed=seed, until="2026-03-04") for seed in range(1, 5)]
     assert any("fault: kill worker" in line for log in logs for line in log)
     assert logs[0] == simulate(declaration, events, seed=1, until="2026-03-04")
 
