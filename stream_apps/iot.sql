@@ -5,19 +5,19 @@
 
 CREATE VIEW sensor_values AS FROM iot_readings WHERE isfinite(value);
 
--- The value at the rank q * (n - 1), rounded down, in a sorted list.
-CREATE MACRO sensor_percentile(sorted, q) AS sorted[floor(q::DOUBLE * (len(sorted) - 1))::BIGINT + 1];
+-- An aggregate: within 1 % of the value at the rank q * (n - 1), rounded down. Its sketch stays small however large n is.
+CREATE MACRO sensor_percentile(x, q) AS
+least(greatest(sketch_quantile(quantile_sketch(x), (floor(q::DOUBLE * (count(x) - 1)) + 0.5) / count(x)), min(x)), max(x));
 
 CREATE MACRO sensor_statistics(size) AS TABLE
-SELECT sensor_id, metric, window_start, window_start + size AS window_end, count, sum, mean, min, max, first, last, stddev,
-       sensor_percentile(sorted, 0.5) AS p50, sensor_percentile(sorted, 0.95) AS p95, sensor_percentile(sorted, 0.99) AS p99,
-       window_start + size + INTERVAL 1 MINUTE <= now() AS final
+SELECT *, window_end <= now() - INTERVAL 1 MINUTE AS final
 FROM (
-    SELECT sensor_id, metric, time_bucket(size, event_time) AS window_start,
+    SELECT sensor_id, metric, time_bucket(size, event_time) AS window_start, window_start + size AS window_end,
            count(*) AS count, sum(value) AS sum, avg(value) AS mean, min(value) AS min, max(value) AS max,
            first(value ORDER BY event_time, sequence, value) AS first, last(value ORDER BY event_time, sequence, value) AS last,
-           stddev_pop(value) AS stddev, list_sort(list(value)) AS sorted
-    FROM sensor_values GROUP BY ALL
+           stddev_pop(value) AS stddev,
+           sensor_percentile(value, 0.5) AS p50, sensor_percentile(value, 0.95) AS p95, sensor_percentile(value, 0.99) AS p99
+    FROM sensor_values GROUP BY sensor_id, metric, window_start
 );
 
 CREATE MATERIALIZED VIEW sensor_minute
@@ -31,14 +31,14 @@ FROM sensor_statistics(INTERVAL 1 HOUR);
 -- One Cassandra partition has a day of all sensors of a site.
 CREATE MATERIALIZED VIEW site_day
 WITH (key = 'site', time = 'window_start', bucket = 'day', order = 'window_start DESC, sensor_id, metric') AS
-SELECT site, sensor_id, metric, window_start, window_start + INTERVAL 24 HOUR AS window_end,
-       count, sum, mean, min, max, first, last, stddev, window_start + INTERVAL 24 HOUR + INTERVAL 1 MINUTE <= now() AS final
+SELECT *, window_end <= now() - INTERVAL 1 MINUTE AS final
 FROM (
     SELECT site, sensor_id, metric, time_bucket(INTERVAL 24 HOUR, event_time) AS window_start,
+           window_start + INTERVAL 24 HOUR AS window_end,
            count(*) AS count, sum(value) AS sum, avg(value) AS mean, min(value) AS min, max(value) AS max,
            first(value ORDER BY event_time, sequence, value) AS first, last(value ORDER BY event_time, sequence, value) AS last,
            stddev_pop(value) AS stddev
-    FROM sensor_values GROUP BY ALL
+    FROM sensor_values GROUP BY site, sensor_id, metric, window_start
 );
 
 -- The newest reading of each sensor and metric. window_start is its time.

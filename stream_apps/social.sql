@@ -14,25 +14,25 @@ CREATE VIEW hashtag_uses AS SELECT network, author_id, event_time, unnest(list_d
 CREATE MACRO has_ended(window_end) AS window_end + INTERVAL 1 MINUTE <= now();
 
 CREATE MATERIALIZED VIEW network_minute
-WITH (key = 'network', time = 'window_start', bucket = 'day', order = 'window_start DESC') AS
+WITH (key = 'network', time = 'window_start', bucket = 'day') AS
 SELECT network, window_start, window_end, count(*) AS count, count(DISTINCT author_id) AS "distinct", has_ended(window_end) AS final
 FROM tumble(current_posts, event_time, INTERVAL 1 MINUTE) GROUP BY network, window_start, window_end;
 
 CREATE MATERIALIZED VIEW hashtag_minute
-WITH (key = 'network, hashtag', time = 'window_start', bucket = 'day', order = 'window_start DESC') AS
+WITH (key = 'network, hashtag', time = 'window_start', bucket = 'day') AS
 SELECT network, hashtag, window_start, window_end, count(*) AS count, count(DISTINCT author_id) AS "distinct",
        has_ended(window_end) AS final
 FROM tumble(hashtag_uses, event_time, INTERVAL 1 MINUTE) GROUP BY network, hashtag, window_start, window_end;
 
 CREATE MATERIALIZED VIEW hashtag_authors
-WITH (key = 'network, hashtag', time = 'window_start', bucket = 'month', order = 'window_start DESC') AS
+WITH (key = 'network, hashtag', time = 'window_start', bucket = 'month') AS
 SELECT network, hashtag, window_start, window_end, count(*)::DOUBLE AS posts, count(DISTINCT author_id) AS authors,
        has_ended(window_end) AS final
 FROM tumble(hashtag_uses, event_time, INTERVAL 1 HOUR) GROUP BY network, hashtag, window_start, window_end;
 
 -- The uses of all hashtags in an hour, and the 20 most frequent ones.
 CREATE MATERIALIZED VIEW trending_hour
-WITH (key = 'network', time = 'window_start', bucket = 'month', order = 'window_start DESC') AS
+WITH (key = 'network', time = 'window_start', bucket = 'month') AS
 WITH totals AS (
     SELECT network, window_start, window_end, sum(posts) AS sum FROM hashtag_authors GROUP BY ALL
 ), leaders AS (
@@ -48,7 +48,7 @@ FROM totals JOIN lists USING (network, window_start);
 -- account makes no trend. The baseline is the mean of all hours since the first use, whose weights halve every 12 hours.
 -- The deviation allows for Poisson noise, and for a quarter of the baseline as normal variation.
 CREATE MATERIALIZED VIEW hashtag_surprise
-WITH (key = 'network, hashtag', time = 'window_start', bucket = 'month', order = 'window_start DESC') AS
+WITH (key = 'network, hashtag', time = 'window_start', bucket = 'month') AS
 WITH hours AS (
     SELECT network, hashtag, window_start, window_end, authors, epoch_ms(window_start) // 3600000 AS hour,
            epoch_ms(min(window_start) OVER (PARTITION BY network, hashtag ORDER BY window_start)) // 3600000 AS first_hour
@@ -69,7 +69,7 @@ FROM baselines;
 
 -- Chance rarely exceeds three standard deviations. A new hashtag needs three authors for that.
 CREATE MATERIALIZED VIEW trending_surprise
-WITH (key = 'network', time = 'window_start', bucket = 'month', order = 'window_start DESC') AS
+WITH (key = 'network', time = 'window_start', bucket = 'month') AS
 WITH leaders AS (
     FROM hashtag_surprise QUALIFY row_number() OVER (PARTITION BY network, window_start ORDER BY surprise DESC, hashtag) <= 20
 )
@@ -80,6 +80,6 @@ FROM leaders GROUP BY network, window_start, window_end;
 
 -- Runs of posts of one author that are at most 30 minutes apart.
 CREATE MATERIALIZED VIEW author_sessions
-WITH (key = 'author_id', time = 'window_start', bucket = 'month', order = 'window_start DESC') AS
+WITH (key = 'author_id', time = 'window_start', bucket = 'month') AS
 SELECT author_id, window_start, window_end, count(*) AS count, has_ended(window_end) AS final
 FROM session(current_posts, author_id, event_time, INTERVAL 30 MINUTE) GROUP BY author_id, window_start, window_end;

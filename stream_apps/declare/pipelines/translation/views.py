@@ -26,7 +26,7 @@ from fluvial.stream_apps.declare.pipelines.translation.joined_parts import Joine
 from fluvial.stream_apps.declare.pipelines.translation.relations import INSTANT, Field, Relation, interval, quote
 from fluvial.stream_apps.declare.pipelines.translation.series_notices import describe_series_risks
 from fluvial.stream_apps.declare.pipelines.translation.sources import Sources
-from fluvial.stream_apps.declare.pipelines.windows import Hopping, Latest, Session
+from fluvial.stream_apps.declare.pipelines.windows import Calendar, Hopping, Latest, Session
 
 # A row says `final` so long after its end, so that alert rules do not judge a window whose last events are on their way.
 FINAL_AFTER_MS = MINUTE_MS
@@ -75,8 +75,12 @@ def list_layout_options(pipeline: Pipeline) -> dict[str, str]:
         options |= {"order": ", ".join(table.clustering)} if table.clustering else {}
         options |= {"time": "window_start", "bucket": "none"} if table.retention_days else {}
     else:
-        order = ", ".join(["window_start DESC", *table.clustering])
-        options |= {"time": "window_start", "bucket": table.bucket or "none", "order": order}
+        options |= {"time": "window_start", "bucket": table.bucket or "none"}
+        # The time descends anyway. A declared order would also replace the default of readers, and make SQL sort.
+        if table.clustering:
+            options["order"] = ", ".join(["window_start DESC", *table.clustering])
+    if isinstance(window, Calendar):
+        options["zone"] = window.zone
     if table.retention_days:
         # A view's retention counts from the start of a window.
         length_ms = 0 if isinstance(window, Latest | Session) else window.size_ms
