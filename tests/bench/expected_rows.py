@@ -7,7 +7,7 @@ import duckdb
 import pyarrow as pa
 
 from fluvial.base.query.cells import decoded, execute_raw
-from fluvial.base.query.table_scan import plain_table
+from fluvial.base.query.plain_rows import plain_table
 
 # Relative errors of sums in another order, and of quantiles from a sketch.
 SUM_ERROR = 1e-9

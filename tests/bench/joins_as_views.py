@@ -23,7 +23,7 @@ from fluvial import Count, Declaration, Lookup, Pipeline, Sum, Topic, Tumbling
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.columnar.keys import record_keys
 from fluvial.base.formats.columnar.records import RecordColumns
-from fluvial.base.query.table_scan import plain_table
+from fluvial.base.query.plain_rows import plain_table
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.library.events import encode_table_rows
@@ -237,7 +237,6 @@ class Stages:
                 self._deployment.decoder(topic),
                 limit=DeadLetterLimit(ratio=0.5, run=1),
                 max_ahead_ms=0,
-                upstream_partitions=plan.upstream_partitions(self._partitions),
                 lookups=Lookups({METERS.name: self._meters}, {("buildings", METERS.name): self._meters.end}),
                 partitions=self._partitions,
             )
@@ -252,7 +251,7 @@ class Stages:
 
     def _publish(self, stage: PartitionStage, output: StageOutput) -> None:
         with self._count_cpu():
-            parts = encode_output(output, stage.plan, self._deployment.writers, self._partitions)
+            parts = encode_output(output, stage.plan, self._deployment.writers)
         names = self._result_schema.names
         for changes in output.changes:
             self.checksum += sum_hashes(changes.rows, names, SIGN)

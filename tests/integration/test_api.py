@@ -18,7 +18,7 @@ import httpx
 import pyarrow.ipc
 import pytest
 
-from fluvial.base.cassandra import connect, connected
+from fluvial.base.cassandra import connected
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.web.keys import KeyFile
 from fluvial.services.api import build_api
@@ -52,9 +52,8 @@ def tables(cassandra: CassandraSettings) -> Iterator[CassandraSettings]:
 
 @pytest.fixture(scope="module")
 def reader(tables: CassandraSettings) -> Iterator[CassandraReader]:
-    session = connect(tables, "read")
-    yield CassandraReader(session, tables.keyspace)
-    session.cluster.shutdown()
+    with connected(tables, "read") as session:
+        yield CassandraReader(session, tables.keyspace)
 
 
 @pytest.fixture

@@ -189,7 +189,7 @@ def test_series_errors_name_the_next_step(tables: CassandraSettings, monkeypatch
 async def test_streamed_series_merge_with_written_ones(cassandra: CassandraSettings) -> None:
     keys = [f"ü{number}" for number in range(SMALL_STREAM_ROWS)] + ["", "x" * 40_000]
     with shipped_tables(cassandra) as tables, connected(tables, "write", keyspace=tables.keyspace) as session:
-        insert = InsertPlan(tables.keyspace, "streamed", b"", (("key", "text"),), ("key",), (), None, expires=False)
+        insert = InsertPlan(tables.keyspace, "streamed", b"", (("key", "text"),), ("key",), (), expires=False)
         catalogue = open_catalogue(session, tables.model_copy(update=PATIENT), None, max_in_flight=4)
         catalogue.enable_bulk_loads(lambda plan: BulkLoader(session, plan, 30, time.monotonic))
         await catalogue.write_all("streamed", [keys[:1]], np.array([TODAY - DAY]), np.array([TODAY - DAY]))

@@ -1,6 +1,7 @@
 """The shipped IoT views in a real Cassandra, with given rows instead of computed ones."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import cache
@@ -40,7 +41,8 @@ def stored_sensor_views(cassandra: CassandraSettings, rows: Mapping[str, Sequenc
                 reference.from_arrow(pa.Table.from_pylist(values)).insert_into(view.name)
             store_view(session, reference, view.layout, hints.comment)
         settings = cassandra.model_copy(update={"keyspace": session.keyspace})
-        list(rebuild_series(settings))
+        with ThreadPoolExecutor(1) as pool:  # a browser's event loop may run in this thread
+            pool.submit(list, rebuild_series(settings)).result()
         yield settings
 
 

@@ -143,7 +143,8 @@ def test_the_estimate_of_many_series_needs_only_part_of_the_catalogue(monkeypatc
     series = store.series
     monkeypatch.setattr(store, "series", lambda *a: (shards.append(shard) or shard for shard in series(*a)))
     with memory_database(store, max_read=1_000) as database:
-        with pytest.raises(TooMuchToReadError, match=r"about 1[4-8],000 rows") as refusal:
+        # Each series has its month, and the last possible one, in which infinite times are.
+        with pytest.raises(TooMuchToReadError, match=r"about (2[89]|3[0-6]),000 rows") as refusal:
             database.query(f"SELECT count(*) FROM sensor_hour WHERE {THIS_YEAR}")
         assert len(shards) == 2
         counted = database.query(

@@ -18,7 +18,7 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.formats.avro.schema import DatumReader, load_schema
 from fluvial.base.formats.parsing.timestamps import bucket_from_ms
 from fluvial.base.formats.row_versions import generation_of, offset_of, version_of
-from fluvial.base.query.table_scan import plain_table
+from fluvial.base.query.plain_rows import plain_table
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.erased import read_erased

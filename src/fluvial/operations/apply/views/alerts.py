@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.base.formats.row_versions import MAX_OFFSET
-from fluvial.base.query.table_scan import plain_table
+from fluvial.base.query.plain_rows import plain_table
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
