@@ -12,6 +12,7 @@ import pytest
 
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.cli import main
+from fluvial.deployment.ledger.balance import LedgerLine
 from fluvial.settings import KafkaSettings
 from support.deployment import Deployment, isolated_pipeline, reading, reading_schema
 from support.messages import read_to_end
@@ -60,11 +61,14 @@ def listed(fluvial: Run, isolated: Deployment, *arguments: str) -> list[dict]:
 
 
 def records_in_topic(isolated: Deployment) -> list:
-    return list(read_to_end(isolated.settings.kafka, isolated.topic, 1))
+    """Leave out the marks with which the worker refreshes its view."""
+    return [
+        message for message in read_to_end(isolated.settings.kafka, isolated.topic, 1) if message.value() is not None
+    ]
 
 
-def outcomes(line: object) -> tuple[int, ...]:
-    return tuple(getattr(line, n) for n in ("records", "aggregated", "duplicates", "dead_lettered"))
+def outcomes(line: LedgerLine) -> tuple[int, ...]:
+    return line.records - line.marks, line.aggregated, line.duplicates, line.dead_lettered
 
 
 def test_redrive_sends_corrected_records_once_and_skips_others(isolated: Deployment, fluvial: Run) -> None:

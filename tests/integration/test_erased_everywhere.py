@@ -183,7 +183,10 @@ def test_no_route_and_no_command_returns_erased_data(site: Site) -> None:
         streamed = read_until(lines, iso_from_ms(START + 34 * HOUR_MS))
 
     after = site.ask_routes() | site.ask_commands(readers + reports)
-    assert find_mentions(after | {("open stream",): streamed}, ERASED) == set()
+    assert find_mentions(after, ERASED) == set()
+    # A client that was listening is told to remove the four rows.
+    mentions = [event for event in streamed.split("\n\n") if ERASED in event]
+    assert ["event: delete" in event for event in mentions[-4:]] == [True] * 4
     assert find_mentions(after, KEPT) >= find_mentions(before, KEPT)
     assert [question for question in reports if not after[question]] == []
     assert f"{site.topic} in {site.commands.folder / 'raw'}" in printed

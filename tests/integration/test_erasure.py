@@ -131,7 +131,7 @@ def publish_history(d: Deployment) -> None:
     Both authors have three posts, and delete the first.
     """
     readings = [
-        (sensor, sensor, START + minute * MINUTE, 99.0 if minute == 10 else value)
+        (sensor, sensor, START + minute * MINUTE, 99.0 if minute == 120 else value)
         for minute in range(0, 130, 10)
         for sensor, value in ((SENSOR, 1.0), (OTHER_SENSOR, 20.0))
     ]
