@@ -21,11 +21,11 @@ FROM (
 );
 
 CREATE MATERIALIZED VIEW sensor_minute
-WITH (key = 'sensor_id, metric', time = 'window_start', bucket = 'day', order = 'window_start DESC') AS
+WITH (key = 'sensor_id, metric', time = 'window_start', bucket = 'day') AS
 FROM sensor_statistics(INTERVAL 1 MINUTE);
 
 CREATE MATERIALIZED VIEW sensor_hour
-WITH (key = 'sensor_id, metric', time = 'window_start', bucket = 'month', order = 'window_start DESC') AS
+WITH (key = 'sensor_id, metric', time = 'window_start', bucket = 'month') AS
 FROM sensor_statistics(INTERVAL 1 HOUR);
 
 -- One Cassandra partition has a day of all sensors of a site.

@@ -16,7 +16,7 @@ _IMPLIED_VERSION = "2.0.1"
 
 def add_duckdb_version(plan_digest: str) -> str:
     """Return the digest of a plan that the installed DuckDB runs."""
-    import duckdb  # pipelines do without it
+    import duckdb
 
     return plan_digest if duckdb.__version__ == _IMPLIED_VERSION else f"{plan_digest}{_SEPARATOR}{duckdb.__version__}"
 

@@ -3,12 +3,14 @@
 arg_max(x, t), last(x ORDER BY t)     the least sort key, and the value of its row
 stddev(x)                             a centre near the mean, and the sums of the deviations from it and of their squares
 bool_and(x), count_if(x)              how many values there are, and how many are true
+quantile_sketch(x)                    the sketch; see `sketches`
 """
 
 import re
 
 from fluvial.stream_apps.plan.views.builder import Builder
-from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Access, Node, Partial, Pick, is_number, is_time
+from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Access, Node, Partial, Pick, Spread, is_number, is_time
+from fluvial.stream_apps.plan.views.sketch_macros import QUANTILE_SKETCH, SLOT_STEP
 from fluvial.stream_apps.plan.views.syntax import Tree, arguments_of, column_of, function_of, print_expression
 from fluvial.stream_apps.plan.views.totals import MOST_CANCELLATION, TotalPlanner, is_total, only_if
 from fluvial.stream_apps.plan.views.windows import BY_ID
@@ -66,6 +68,14 @@ class MergeablePlanner(TotalPlanner):
             return self._add_boolean(aggregate)
         return self._add_pick(aggregate, call)
 
+    def add_sketch(self, value: str) -> str:
+        """Add the `quantile_sketch` of a column of doubles, and return its column. It cannot take a row back."""
+        entry = f"__quantile_slot({value}) * {SLOT_STEP} + 1"
+        of_row = only_if(f"{value} IS NOT NULL", f"[{entry}]")
+        sketch = self._add_partial("BIGINT[]", of_row, "__merge_entries(flatten(list({})))")
+        self._partials[sketch] = Partial(QUANTILE_SKETCH, value)
+        return sketch
+
     def prepare_merge(self, clauses: str) -> str:
         """Return the clauses of an aggregate with all that the expressions of `merge_partitions` read."""
         if not self._centre_windows:
@@ -95,7 +105,7 @@ class MergeablePlanner(TotalPlanner):
         order = _list_orders(call)[0]
         order_type = self._builder.types.get(order.position or "", "")
         if not aggregate.condition and (is_time(order_type) or is_number(order_type)):
-            self._picks[least_key] = self._picks[picked] = Pick(order, tuple(_list_required(call)))
+            self._picks[least_key] = self._picks[picked] = Pick(order, tuple(_list_required(call)), least_key)
         return picked
 
     def _add_variance(self, aggregate: Partial) -> str:
@@ -131,6 +141,7 @@ class MergeablePlanner(TotalPlanner):
         shift = f"({centre} - {centre}_merged)"
         deviations = self._add_partial("DOUBLE", "0", f"sum({{}} + {count} * {shift})")
         squares = self._add_partial("DOUBLE", "0", f"sum({{}} + {shift} * (2 * {deviations} + {count} * {shift}))")
+        self._spreads[centre] = Spread(count, deviations, squares)
         correction = f"if(isfinite({squares}), {deviations} / greatest({count}, 1) * {deviations}, 0)"
         corrected = f"greatest({squares} - {correction}, 0)"
         if self._node.traits.is_changing:

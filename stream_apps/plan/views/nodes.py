@@ -352,10 +352,23 @@ class Partial:
 
 @dataclass(frozen=True, slots=True)
 class Pick:
-    """``arg_max`` and the like pick a row with the least position in ``order``, and without a null in ``required``."""
+    """``arg_max`` and the like pick a row with the least position in ``order``, and without a null in ``required``.
+
+    Of these, it has the least value in the partial column ``sort_key``.
+    """
 
     order: Access
     required: tuple[str, ...]
+    sort_key: str
+
+
+@dataclass(frozen=True, slots=True)
+class Spread:
+    """The partial columns of a variance: how many values it has, and the sums of their distances from its centre."""
+
+    count: str
+    deviations: str
+    squares: str
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -372,6 +385,7 @@ class Total(Recompute):
         row_values: the value that its statement gives each of its partial columns for one row.
         double_sums: for each sum of changing doubles, the columns of its magnitude, and of its high and its low bits.
         picks: for the columns that follow from a single row of their group, where that row is.
+        spreads: for the centre of each variance, its other columns.
     """
 
     groups: tuple[str, ...]
@@ -380,6 +394,7 @@ class Total(Recompute):
     row_values: Mapping[str, str] = field(default_factory=dict, repr=False)
     double_sums: Mapping[str, tuple[str, str, str]] = field(default_factory=dict, repr=False)
     picks: Mapping[str, Pick] = field(default_factory=dict, repr=False)
+    spreads: Mapping[str, Spread] = field(default_factory=dict, repr=False)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -425,7 +440,7 @@ class Distinct(Accumulate):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Reduce(Total):
-    """A total that runs its statement, but stores only its output. An erasure makes it read its input again."""
+    """A total that stores only its output, and may need its statement. An erasure makes it read its input again."""
 
     stores_input: ClassVar[bool] = False
 

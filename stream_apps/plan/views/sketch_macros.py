@@ -7,43 +7,47 @@ A sketch is a sorted ``BIGINT[]``, or null if it has no values. Each item is an 
 
 The bins are those of DDSketch (Masson, Rim and Lee, 2019). The bitmap is that of probabilistic counting (Flajolet and Martin,
 1985): each value sets one bit, in a level that is half as likely as the one before. Unlike the maxima of HyperLogLog, bits can
-be counted, so a view takes a value back without keeping its input. `sketches` plans that.
+be counted, so a view takes a value back without keeping its input. `sketches` plans that. `views.nodes.quantiles` has the
+same formulas for arrays.
 
 A macro copies its argument to each mention, so ``invoke`` names it once. ``OVER`` also needs a body with only one aggregate.
 """
 
 import sys
 
-SKETCH_AGGREGATES = ("quantile_sketch", "distinct_sketch", "merge_sketches")
+QUANTILE_SKETCH = "quantile_sketch"
+SKETCH_AGGREGATES = (QUANTILE_SKETCH, "distinct_sketch", "merge_sketches")
 PAYLOAD_BITS = 44
 SLOT_STEP = 1 << PAYLOAD_BITS
 PAYLOAD_MASK = SLOT_STEP - 1
 
 # The ratio of the bounds of a bin. Its middle is within 0.02 / 2.02 = 0.99 % of both.
-_GROWTH = "1.02::DOUBLE"
+GROWTH = 1.02
 # The distance of a bin from that of zero grows with its magnitude. The bins of all finite doubles are between 400 and 73,900.
-_BIN_OF_ONE = 38_000
-_BIN_OF_INFINITY = 74_000
-_SLOT_OF_ZERO = _BIN_OF_INFINITY + 1
-_SLOT_OF_NAN = _SLOT_OF_ZERO + _BIN_OF_INFINITY + 1
+BIN_OF_ONE = 38_000
+BIN_OF_INFINITY = 74_000
+SLOT_OF_ZERO = BIN_OF_INFINITY + 1
+SLOT_OF_NAN = SLOT_OF_ZERO + BIN_OF_INFINITY + 1
+# Undoes the rounding of a product such as 0.55 * 100, which would otherwise choose the next value.
+RANK_MARGIN = 1e-15
 
 # The standard error of a large count is about 70 % / sqrt(bits of a level), which is 0.44 %.
 _LEVEL_BITS = 25_000
 _LEVELS = 40
 
 _QUANTILE_SLOT = f"""invoke(lambda __x: CASE
-    WHEN isnan(__x) THEN {_SLOT_OF_NAN}
-    WHEN __x = 0 THEN {_SLOT_OF_ZERO}
-    WHEN isinf(__x) THEN {_SLOT_OF_ZERO} + sign(__x)::BIGINT * {_BIN_OF_INFINITY}
-    ELSE {_SLOT_OF_ZERO} + sign(__x)::BIGINT * ({_BIN_OF_ONE} + ceil(ln(abs(__x)) / ln({_GROWTH}))::BIGINT)
+    WHEN isnan(__x) THEN {SLOT_OF_NAN}
+    WHEN __x = 0 THEN {SLOT_OF_ZERO}
+    WHEN isinf(__x) THEN {SLOT_OF_ZERO} + sign(__x)::BIGINT * {BIN_OF_INFINITY}
+    ELSE {SLOT_OF_ZERO} + sign(__x)::BIGINT * ({BIN_OF_ONE} + ceil(ln(abs(__x)) / ln({GROWTH}::DOUBLE))::BIGINT)
 END, x::DOUBLE)"""
 
 _MIDDLE_OF_BIN = f"""CASE
-    WHEN __bin = {_SLOT_OF_NAN - _SLOT_OF_ZERO} THEN 'NaN'::DOUBLE
-    WHEN abs(__bin) = {_BIN_OF_INFINITY} THEN sign(__bin) * 'Infinity'::DOUBLE
+    WHEN __bin = {SLOT_OF_NAN - SLOT_OF_ZERO} THEN 'NaN'::DOUBLE
+    WHEN abs(__bin) = {BIN_OF_INFINITY} THEN sign(__bin) * 'Infinity'::DOUBLE
     WHEN __bin = 0 THEN 0
     WHEN __bin IS NOT NULL THEN sign(__bin) * least(
-        exp((abs(__bin) - {_BIN_OF_ONE}) * ln({_GROWTH}) + ln(2 / (1 + {_GROWTH}))), {sys.float_info.max}
+        exp((abs(__bin) - {BIN_OF_ONE}) * ln({GROWTH}::DOUBLE) + ln(2 / (1 + {GROWTH}::DOUBLE))), {sys.float_info.max}
     )
 END"""
 
@@ -70,8 +74,7 @@ _MERGE_SORTED = f"""invoke(
     )
 )"""
 
-# Subtracts each count from the rank. Once that is used up, the result is the negated slot. The factor undoes the rounding of
-# a product such as 0.55 * 100, which would otherwise choose the next value.
+# Subtracts each count from the rank. Once that is used up, the result is the negated slot.
 _FIND_SLOT = f"""-list_reduce(
     __sketch,
     lambda __rank, __entry: CASE
@@ -79,7 +82,7 @@ _FIND_SLOT = f"""-list_reduce(
         WHEN __rank <= __entry & {PAYLOAD_MASK} THEN -(__entry >> {PAYLOAD_BITS})
         ELSE __rank - (__entry & {PAYLOAD_MASK})
     END,
-    greatest(1, ceil(__fraction * __count_values(__sketch) * (1 - 1e-15))::BIGINT)
+    greatest(1, ceil(__fraction * __count_values(__sketch) * (1 - {RANK_MARGIN}))::BIGINT)
 )"""
 
 # Finds the number of values for which as many bits are expected as are set. Both are in units of a level. 2^bits - 1 is
@@ -107,6 +110,7 @@ _WRONG_KIND = "concat('sketch_quantile has got a distinct sketch: use sketch_cou
 # none of them calls one.
 SKETCH_MACROS = {
     "__quantile_slot": f"(x) AS {_QUANTILE_SLOT}",
+    "__middle_of_slot": f"(slot) AS invoke(lambda __bin: {_MIDDLE_OF_BIN}, slot - {SLOT_OF_ZERO})",
     "__distinct_entry": f"(x) AS {_DISTINCT_ENTRY}",
     "__split_entry": f"""(entry) AS CASE
         WHEN entry < 0 THEN list_filter(
@@ -130,7 +134,7 @@ SKETCH_MACROS = {
     "sketch_quantile": f"""(sketch BIGINT[], fraction DOUBLE) AS invoke(lambda __sketch, __fraction: CASE
         WHEN __fraction NOT BETWEEN 0 AND 1 THEN {_WRONG_FRACTION}::DOUBLE
         WHEN __sketch[1] < 0 THEN {_WRONG_KIND}::DOUBLE
-        WHEN __fraction IS NOT NULL THEN invoke(lambda __bin: {_MIDDLE_OF_BIN}, {_FIND_SLOT} - {_SLOT_OF_ZERO})
+        WHEN __fraction IS NOT NULL THEN __middle_of_slot({_FIND_SLOT})
     END, __check_sketch(sketch), fraction::DOUBLE)""",
     "sketch_count": f"""(sketch BIGINT[]) AS invoke(lambda __sketch: CASE
         WHEN __sketch[1] < 0 THEN {_ESTIMATE_DISTINCT}

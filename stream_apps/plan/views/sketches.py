@@ -8,19 +8,32 @@ rows ─┬─ avg by day ──────────────────
 
 Each bit reaches its word once, so their sum is their ``bit_or``. ``merge_sketches`` takes its sketches apart into bins or bits,
 and continues like the last branch.
+
+A group of events with the table's key needs none of this, because it is in one task, and rarely loses a row. If all of its
+sketches are quantile sketches, they are partial results of a single `Reduce`.
 """
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder, exchange, gather, is_gathered, unite_columns
+from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.groups import compute_arguments, recompute_groups
-from fluvial.stream_apps.plan.views.nodes import Node, columns_in
+from fluvial.stream_apps.plan.views.mergeable import MergeablePlanner, is_mergeable
+from fluvial.stream_apps.plan.views.nodes import Map, Node, Reduce, columns_in, is_number
+from fluvial.stream_apps.plan.views.rules.summaries import can_be_read_again, drop_stored_input
 from fluvial.stream_apps.plan.views.rules.unused_columns import can_fail
-from fluvial.stream_apps.plan.views.sketch_macros import PAYLOAD_BITS, PAYLOAD_MASK, SKETCH_AGGREGATES, SLOT_STEP
+from fluvial.stream_apps.plan.views.sketch_macros import (
+    PAYLOAD_BITS,
+    PAYLOAD_MASK,
+    QUANTILE_SKETCH,
+    SKETCH_AGGREGATES,
+    SLOT_STEP,
+)
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     arguments_of,
+    column_of,
     function_of,
     parse_expression,
     print_expression,
@@ -43,9 +56,55 @@ def plan_sketches(
     """Like ``plan_aggregation``, for distinct calls among which is a sketch."""
     rows, group_columns, plain_calls = compute_arguments(builder, rows, groups, calls)
     key = tuple(dict.fromkeys(group_columns))
-    others = [call for call in plain_calls if not is_sketch(call)]
+    if reduced := _reduce(builder, rows, key, plain_calls):
+        node, results = reduced
+    else:
+        node, results = _merge_branches(builder, rows, key, plain_calls, plan_aggregation)
+    builder.labels |= {column: print_expression(call) for column, call in zip(results, plain_calls, strict=True)}
+    by_group = {
+        signature(group): column
+        for group, column in zip(groups, group_columns, strict=True)
+        if columns_in(signature(group))
+    }
+    return node, by_group | dict(zip(map(signature, calls), results, strict=True))
+
+
+def _reduce(builder: Builder, rows: Node, key: tuple[str, ...], calls: Sequence[Tree]) -> tuple[Node, list[str]] | None:
+    """Return the groups with a column for each call, if one `Reduce` can compute them."""
+    needs_branches = builder.variant == "separate" or (
+        builder.is_correcting and PlanFault.UNUSED_COLUMN in builder.faults
+    )
+    if needs_branches or not key or not can_be_read_again(rows) or not is_gathered(rows, key):
+        return None
+    sketched = {signature(call): arguments_of(call)[0] for call in calls if function_of(call) == QUANTILE_SKETCH}
+    if not all(is_number(builder.types.get(column_of(value) or "", "")) for value in sketched.values()):
+        return None
+    if not all(signature(call) in sketched or is_mergeable(builder, call) for call in calls):
+        return None
+    results = builder.new_columns([rows], list(map(print_expression, calls)), "FROM __input0")
+    rows, doubles = builder.compute(rows, [_as_double(builder, value) for value in sketched.values()])
+    planner = MergeablePlanner(builder, rows, key)
+    sketches = dict(zip(sketched, map(planner.add_sketch, doubles), strict=True))
+    formulas = [sketches.get(signature(call)) or planner.add(call) for call in calls]
+    total = drop_stored_input(builder, planner.build())
+    if not isinstance(total, Reduce):
+        return None
+    computed = dict(zip(results, formulas, strict=True))
+    return Map(inputs=(total,), columns=(*key, *results), traits=total.traits, computed=computed), list(results)
+
+
+def _as_double(builder: Builder, value: Tree) -> Tree:
+    column = print_expression(value)
+    return value if builder.types[column] == "DOUBLE" else parse_expression(f"{column}::DOUBLE")
+
+
+def _merge_branches(
+    builder: Builder, rows: Node, key: tuple[str, ...], calls: Sequence[Tree], plan_aggregation: PlanAggregation
+) -> tuple[Node, list[str]]:
+    """Like `_reduce`, for any calls."""
+    others = [call for call in calls if not is_sketch(call)]
     if len(calls) > 1:
-        rows = _require_arguments(builder, rows, plain_calls)
+        rows = _require_arguments(builder, rows, calls)
     branches = []
     # By the signature of each plain call: the aggregate over the branches that gives its value.
     merges = {}
@@ -53,20 +112,14 @@ def plan_sketches(
         totals, columns = plan_aggregation(rows, list(map(reference, key)), others)
         branches.append(totals)
         merges = {signature(call): f"any_value({columns[signature(call)]})" for call in others}
-    for call in filter(is_sketch, plain_calls):
+    for call in filter(is_sketch, calls):
         entries, entry = _EntryPlanner(builder, key, plan_aggregation).plan(rows, call)
         branches.append(entries)
         merges[signature(call)] = f"__sort_entries(list({entry}) FILTER ({entry} IS NOT NULL))"
     united = _unite(builder, branches, key)
-    results = builder.new_columns([united], [merges[signature(call)] for call in plain_calls], "FROM __input0")
-    builder.labels |= {column: print_expression(call) for column, call in zip(results, plain_calls, strict=True)}
+    results = builder.new_columns([united], [merges[signature(call)] for call in calls], "FROM __input0")
     merged = replace(recompute_groups(builder, united, key, [key], results), kind="merge", has_sketches=True)
-    by_group = {
-        signature(group): column
-        for group, column in zip(groups, group_columns, strict=True)
-        if columns_in(signature(group))
-    }
-    return merged, by_group | dict(zip(map(signature, calls), results, strict=True))
+    return merged, list(results)
 
 
 def _require_arguments(builder: Builder, rows: Node, calls: Sequence[Tree]) -> Node:
@@ -98,7 +151,7 @@ class _EntryPlanner:
     def plan(self, rows: Node, call: Tree) -> tuple[Node, str]:
         """Return a row for each entry of each group's sketch, and its column. Nulls give a null entry, so no group is lost."""
         value = print_expression(arguments_of(call)[0])
-        if function_of(call) == "quantile_sketch":
+        if function_of(call) == QUANTILE_SKETCH:
             rows, slot, payload = self._total(rows, ("bin", f"__quantile_slot({value})"), "count(*)")
         elif function_of(call) == "distinct_sketch":
             rows, bit, _ = self._total(rows, ("bit", f"__distinct_entry({value})"), "count(*)")

@@ -18,6 +18,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     Node,
     Partial,
     Pick,
+    Spread,
     Total,
     is_number,
 )
@@ -78,6 +79,7 @@ class TotalPlanner:
         self._merged: dict[str, str] = {}
         self._double_sums: dict[str, tuple[str, str, str]] = {}
         self._picks: dict[str, Pick] = {}
+        self._spreads: dict[str, Spread] = {}
         # Aggregates over all that is merged into a group, which the merges can read.
         self._group_values: list[str] = []
         # Only an erasure or a DELETE removes events, which is too rare to keep further columns for.
@@ -136,6 +138,7 @@ class TotalPlanner:
             row_values=self._of_row,
             double_sums=self._double_sums,
             picks=self._picks,
+            spreads=self._spreads,
         )
 
     def _add_partial(self, sql_type: str, of_row: str, merge: str) -> str:

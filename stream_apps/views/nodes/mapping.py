@@ -11,6 +11,7 @@ from fluvial.stream_apps.plan.views.memory_meter import DEFAULT_LIMITS, LimitExc
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, Map, Node, Scan, columns_in
 from fluvial.stream_apps.views.nodes.buckets import compute_buckets, find_buckets
 from fluvial.stream_apps.views.nodes.copies import copy_columns, find_copies
+from fluvial.stream_apps.views.nodes.sketch_calls import SketchCalls, may_read_sketches
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     Failure,
@@ -51,6 +52,9 @@ class Mapper:
         self._buckets = find_buckets(node, types)
         others = {column: text for column, text in node.computed.items() if column not in self._buckets}
         self._after_buckets = Mapper(replace(node, computed=others), types, workspace) if self._buckets else None
+        self._after_sketches: tuple[SketchCalls, Mapper] | None = None
+        if may_read_sketches(node) and (calls := SketchCalls(node, types)):
+            self._after_sketches = calls, Mapper(calls.node, calls.types, workspace)
 
     def apply(self, changes: pa.Table, failures: list[Failure], limits: StatementLimits) -> pa.Table:
         """Return the changes of the output. Rows for which an expression fails are left out, and added to ``failures``.
@@ -60,6 +64,8 @@ class Mapper:
         """
         if self._after_buckets is not None and (buckets := compute_buckets(changes, self._buckets)):
             return self._after_buckets.apply(with_columns(changes, buckets), failures, limits)
+        if (output := self._apply_with_sketches(changes, limits)) is not None:
+            return output
         node = self._node
         copied = copy_columns(changes, self._copies, self._empty.schema)
         if copied:  # the limits apply as they would to the result of the statement
@@ -76,6 +82,17 @@ class Mapper:
         output = self._attach(changes, self._compute(numbered, errors, limits), limits)
         failures += self._describe_failures(changes, errors)
         return output.select(names)
+
+    def _apply_with_sketches(self, changes: pa.Table, limits: StatementLimits) -> pa.Table | None:
+        """Return None unless `SketchCalls` can read all sketches, and no row fails: its report would name the wrong columns."""
+        if self._after_sketches is None:
+            return None
+        calls, mapper = self._after_sketches
+        if (extended := calls.add_results(changes, self._workspace, limits)) is None:
+            return None
+        failures: list[Failure] = []
+        output = mapper.apply(extended, failures, limits)
+        return None if failures else output
 
     def apply_in_parts(self, changes: pa.Table, failures: list[Failure]) -> pa.Table:
         """Like `apply`, but divide the changes as needed, and leave out each row that exceeds a limit alone."""

@@ -1,11 +1,11 @@
-"""Counts, sums and extremes with the meaning that they have in DuckDB, by numpy's compiled loops."""
+"""Counts, sums, extremes and variances with the meaning that they have in DuckDB, by numpy's compiled loops."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 
 import numpy as np
 import pyarrow as pa
 
-from fluvial.base.formats.columnar.records import I64
+from fluvial.base.formats.columnar.records import F64, I64
 from fluvial.stream_apps.plan.views.nodes import POSITION, SCOPE, SIGN, Partial
 from fluvial.stream_apps.views.storage.changes import concat_rows, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
@@ -16,6 +16,8 @@ _INT64 = np.iinfo(np.int64)
 _OF_DOUBLES = {"sum": (np.add, 0.0), "min": (np.fmin, np.nan), "max": (np.maximum, -np.inf)}
 _OF_INTEGERS = {"min": (np.minimum, _INT64.max), "max": (np.maximum, _INT64.min)}
 _LOW_BITS = (1 << 32) - 1
+# NumPy converts these to the same doubles as DuckDB.
+_PLAIN_NUMBERS = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "FLOAT", "DOUBLE")
 
 
 def fold_groups(
@@ -59,6 +61,48 @@ def fold_partial(partial: Partial, previous: pa.Array, rows: pa.Table, groups: I
         counted = np.flatnonzero(weights)
         return _fold_values(partial.function, previous, groups[counted], values.take(counted), weights[counted])
     return _fold_values(partial.function, previous, groups, values, weights)
+
+
+def can_fold_spread(variance: Partial, columns: Set[str], types: Mapping[str, str]) -> bool:
+    """Return whether `fold_spread` can compute a variance from some columns."""
+    has_flag = variance.condition is None or (variance.condition in columns and types[variance.condition] == "BOOLEAN")
+    return has_flag and variance.argument in columns and types[variance.argument] in _PLAIN_NUMBERS
+
+
+def fold_spread(variance: Partial, previous: Sequence[pa.Array], rows: pa.Table, groups: I64) -> list[pa.Array] | None:
+    """Like `fold_partial`, for the centre, deviations and squares of `MergeablePlanner`; None unless all are finite.
+
+    ``previous`` has the count of each group, and then these three.
+    """
+    numbers = as_array(rows[variance.argument])
+    is_counted = find_valid(numbers)
+    if variance.condition is not None:
+        is_counted = is_counted & np.asarray(as_array(rows[variance.condition]).fill_null(False))
+    if not is_counted.all():
+        numbers, groups = numbers.filter(is_counted), groups[is_counted]
+    values = np.asarray(numbers).astype(np.float64, copy=False)
+    had_values = find_valid(previous[1])
+    counts, centres, deviations, squares = (np.where(had_values, np.asarray(one), 0.0) for one in previous)
+
+    def add_up(terms: F64) -> F64:
+        return np.bincount(groups, terms, len(counts)).astype(np.float64, copy=False)
+
+    new_counts = np.bincount(groups, minlength=len(counts)) + counts
+    is_null = new_counts == 0
+    least, greatest = np.where(had_values, centres, np.inf), np.where(had_values, centres, -np.inf)
+    with np.errstate(all="ignore"):
+        np.minimum.at(least, groups, values)
+        np.maximum.at(greatest, groups, values)
+        means = (add_up(values) + counts * centres) / new_counts
+        new_centres = np.where(is_null, 0.0, np.minimum(np.maximum(means, least), greatest))
+        distances = values - new_centres[groups]
+        shifts = np.where(had_values, centres - new_centres, 0.0)
+        new_deviations = add_up(distances) + (deviations + counts * shifts)
+        new_squares = add_up(distances * distances) + (squares + shifts * (2 * deviations + counts * shifts))
+    results = (new_centres, new_deviations, new_squares)
+    if not all(np.isfinite(one).all() for one in results):
+        return None
+    return [pa.array(one, mask=is_null if is_null.any() else None) for one in results]
 
 
 def _fold_values(function: str, previous: pa.Array, groups: I64, values: pa.Array, signs: I64 | int) -> pa.Array:

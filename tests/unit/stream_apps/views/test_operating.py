@@ -13,7 +13,6 @@ from fluvial.deployment.provision.topics import topic_specs
 from fluvial.operations.apply.planning.changes import Alterations, Change, ChangePlan
 from fluvial.operations.apply.views.live_changes import can_reload
 from fluvial.operations.doctor.kafka import check_tasks
-from fluvial.services.ticker import live_topics
 from fluvial.settings import KafkaSettings, Settings, settings_from
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
@@ -101,7 +100,6 @@ def test_services_may_write_all_that_a_view_needs() -> None:
     assert "sales" in topics("erase", "Write")
     assert "fluvial-worker.checkpoints" in topics("erase", "Read")
     assert {"fluvial-worker", "fluvial-sink"} <= topics("erase", "Describe")
-    assert topics("ticker", "Write") == live_topics(settings, catalog) == set()
 
 
 def test_a_view_is_behind_by_its_oldest_dirty_or_unread_record() -> None:

@@ -10,7 +10,6 @@ from fluvial import Declaration
 from fluvial.deployment.changes.compare import describe_changes
 from fluvial.errors import PipelineError
 from fluvial.operations.audit.views.reference import ViewReference, list_rows
-from fluvial.pipelines.shipped import SENSOR_HOUR
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import Fold
@@ -260,15 +259,17 @@ def test_macros_that_double_their_arguments_are_refused_quickly():
 
 def test_saved_query_can_read_what_only_readers_have():
     saved = Declaration.from_sql(
-        "CREATE VIEW peaks AS SELECT p95 FROM sensor_hour; CREATE VIEW high AS FROM peaks WHERE p95 > 1;"
-        "CREATE VIEW filled AS FROM fill_gaps('sensor_hour', 'previous'); CREATE MACRO firing() AS TABLE FROM alerts;"
-        'CREATE VIEW raw AS SELECT value FROM "iot.readings"'
+        "CREATE VIEW peaks AS SELECT value FROM alerts; CREATE VIEW high AS FROM peaks WHERE value > 1;"
+        "CREATE VIEW filled AS FROM fill_gaps('hours', 'previous'); CREATE MACRO firing() AS TABLE FROM alerts;"
+        'CREATE VIEW raw AS SELECT value FROM "iot.readings";'
+        "CREATE MATERIALIZED VIEW hours AS SELECT date_trunc('hour', event_time) AS hour, max(value) AS peak"
+        " FROM iot_readings GROUP BY hour"
     )
-    catalog = Catalog([Declaration(SENSOR_HOUR), saved])
+    catalog = Catalog([saved])
     assert {name: len(view.columns) for name, view in catalog.saved_views.items()} == {
         "peaks": 0,
         "high": 0,
         "filled": 0,
         "raw": 1,
     }
-    assert not catalog.views
+    assert [view.name for view in catalog.views] == ["hours"]

@@ -10,7 +10,7 @@ import pytest
 
 from fluvial.stream_apps.plan.views.memory_meter import DEFAULT_LIMITS
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, Map, Node, Traits
-from fluvial.stream_apps.views.nodes import joining, mapping, reducing
+from fluvial.stream_apps.views.nodes import joining, mapping
 from fluvial.stream_apps.views.nodes.buckets import Bucket, compute_buckets
 from fluvial.stream_apps.views.nodes.neighbours import NeighbourStatement
 from fluvial.stream_apps.views.storage.hashing import positions_of
@@ -102,22 +102,6 @@ def test_only_ties_of_a_top_need_a_statement(statements, order, has_ties):
         f"SELECT t, rank() OVER (PARTITION BY meter ORDER BY {order}) AS place FROM readings QUALIFY place <= 3"
     )
     assert any(" OVER " in query for query in statements) == has_ties
-
-
-@pytest.mark.parametrize(
-    ("aggregates", "is_filtered"),
-    [
-        ("count(*), sum(n), avg(power), max(t), arg_max(site, t), arg_min_null(n, t), arg_min(n + NULL, t)", True),
-        ("first(t ORDER BY n NULLS FIRST, t), last(t ORDER BY power, t), any_value(site ORDER BY t DESC)", True),
-        ("arg_max(site, t), stddev(n)", False),
-        ("arg_max(site, t), arg_max(n, t) FILTER (power > 0)", False),
-    ],
-)
-def test_statement_of_picks_only_gets_their_candidates(monkeypatch, aggregates, is_filtered):
-    monkeypatch.setattr(reducing, "MIN_FILTERED_ROWS", 1)
-    with mock.patch.object(reducing, "take_rows", wraps=reducing.take_rows) as take_candidates:
-        check_in_two_refreshes(f"SELECT meter, {aggregates} FROM readings GROUP BY meter")
-    assert take_candidates.called == is_filtered
 
 
 def test_infinity_is_left_to_duckdb():

@@ -106,7 +106,7 @@ def test_tasks_get_the_same_records_in_the_same_order_and_once(seed, task_count,
         lambda tasks: Rec(20, NOW_MS + 1, b"a", encode_batch(tasks, "a", 20)[0].value),
         lambda tasks: Rec(20, NOW_MS, b"a", encode_batch(tasks, "b", 20)[0].value),
     ],
-    ids=["a tick", "another time", "another task than that of its record key"],
+    ids=["a tick of an earlier release", "another time", "another task than that of its record key"],
 )
 def test_batch_is_divided_for_one_record(last_record):
     tasks = Tasks()
