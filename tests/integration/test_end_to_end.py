@@ -12,6 +12,7 @@ import pyarrow as pa
 import pytest
 
 from fluvial.base.cassandra import connected
+from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.settings import Settings
 from support.commands import Commands, environment
@@ -87,13 +88,14 @@ class Deployment:
     def interrupt_worker(self, topic: str, stop_signal: int, program, *arguments: str) -> None:
         """Run a worker until it has committed some of a topic's records."""
         progress = GroupProgress(self.settings.kafka)
+        task_topic = read_deployment(self.settings).division.name_task_topic(self.settings.kafka.topic(topic))
 
         def has_committed() -> bool:
-            positions = progress.positions(self.settings.worker.group, [self.settings.kafka.topic(topic)])
+            positions = progress.positions(self.settings.worker.group, [task_topic])
             return any(position.committed > 0 for position in positions)
 
         with self.commands.started(*arguments, program=program) as worker:
-            until(lambda: has_committed() or worker.poll() is not None, 300, "the worker commits offsets")
+            until(lambda: has_committed() or worker.poll() is not None, 180, "the worker commits offsets")
             assert worker.poll() is None
             worker.send_signal(stop_signal)
             assert worker.wait(120) == (0 if stop_signal == signal.SIGTERM else -stop_signal)
@@ -162,7 +164,7 @@ def test_plain_cql_returns_the_rows_of_sql(
         assert starts == sorted(starts, reverse=True)
     stored = sorted(tuple(map(plain, row)) for rows in partitions for row in rows)
     for row, wanted in zip(stored, sorted(tuple(row.values()) for row in expected), strict=True):
-        assert row == pytest.approx(wanted, rel=1e-13, abs=1e-6)
+        assert row == tuple(pytest.approx(one, rel=1e-9, abs=1e-9) if isinstance(one, float) else one for one in wanted)
 
 
 @pytest.mark.usefixtures("events")
@@ -171,7 +173,7 @@ def test_all_views_equal_their_own_text(deployment: Deployment) -> None:
 
 
 def test_query_returns_results(deployment: Deployment, events: duckdb.DuckDBPyConnection) -> None:
-    key = events.sql("SELECT sensor_id, metric FROM readings ORDER BY ALL").fetchone()
+    [key] = events.sql("SELECT sensor_id, metric FROM readings ORDER BY ALL LIMIT 1").fetchall()
     span = ("--from", "2026-02-28", "--to", "2026-03-02", "--format", "json")
     rows = map(json.loads, deployment.commands.run("query", "sensor_hour", *key, *span).out.splitlines())
     assert [row["final"] for row in rows] == [True, True]

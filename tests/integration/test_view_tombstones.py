@@ -89,9 +89,7 @@ def test_nulls_leave_no_tombstones_and_those_of_earlier_releases_are_read(cluste
 def write_departures(session, count):
     """Write the tombstones that the sink writes for rows that leave, without the time for their events."""
     layout = describe_table(session, session.keyspace, "by_id").layout
-    insert = prepare_insert(
-        session, session.keyspace, Table(layout.name, layout.partition_key, None, layout.clustering)
-    )
+    insert = prepare_insert(session, session.keyspace, Table(layout.name, layout.partition_key, layout.clustering))
     asyncio.run(stream_row_deletions(session, insert, [number.to_bytes(8) for number in range(count)], bytes(12)))
     hashes = np.random.default_rng(0).integers(-(2**63), 2**63, count)
     offsets = np.arange(count) << 16

@@ -279,7 +279,7 @@ def reading_schema() -> str:
 def sample_records() -> list[ProducerRecord]:
     """Return readings of 4 sensors over 4 minutes, 2 duplicates, 2 late events, 3 bad records and 2 ticks of earlier releases."""
     records = [reading_record(f"s{i % 4}", BASE + i * 2_500, 0.1 * i, i, i % 2) for i in range(96)]
-    records += [reading_record(f"s{i - 92}", BASE + i * 2_500, i / 10, i, i - 92) for i in (92, 93)]
+    records += [reading_record(f"s{i - 92}", BASE + i * 2_500, 0.1 * i, i, i - 92) for i in (92, 93)]
     records += [reading_record("s0", BASE + 5, 1.0, 1_000, 0), reading_record("s3", BASE + 6, 1.0, 1_001, 1)]
     records += [ProducerRecord(b"s0", b"garbage", partition=0), ProducerRecord(None, None, partition=0)]
     records.append(reading_record("s1", 4_000_000_000_000, 1.0, 1_002, 1))
