@@ -57,7 +57,7 @@ def import_table(table: SqlTable, path: Path, options: str = "") -> Imported:
     plan = import_plan(topic, _parse_options(options), [source])
     check_beginnings([source], plan)
     encoder = EventEncoder(plan, Encoder(schema, 1))
-    notes = EventNotes(plan, ())
+    notes = EventNotes(plan, None)
     rows, reasons = [], []
     for chunk in source.chunks(plan.source_columns, ()):
         events = encoder.encode(chunk)

@@ -47,7 +47,7 @@ SELECT sensor_id, avg(value) AS mean FROM iot_readings WHERE metric = 'temperatu
 # The limit of the view `offline`.
 SILENCE = timedelta(minutes=10)
 # After its import, the boiler is online for so long. The steps until the second look take about that time.
-REMAINING_SILENCE = timedelta(seconds=8)
+REMAINING_SILENCE = timedelta(seconds=12)
 # The clock of views stays a second behind.
 CLOCK_MARGIN = timedelta(seconds=2)
 

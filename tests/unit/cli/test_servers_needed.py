@@ -139,7 +139,7 @@ def test_required_servers_depend_on_options() -> None:
     assert needed("import", "--dry-run") == ()
     assert needed("archive") == ("kafka",)
     assert needed("audit") == ("kafka", "registry")
-    assert needed("alerts check") == ("cassandra",)
+    assert needed("infer") == ("kafka",)
 
 
 @pytest.mark.extended

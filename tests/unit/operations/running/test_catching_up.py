@@ -30,7 +30,6 @@ def test_checkpoints_are_only_awaited_if_needed(sql, members, error, needs_check
             catching_up,
             KafkaAdmin=mock.Mock(**{"connect.return_value.describe_group.return_value.members": members}),
             wait_for_views=mock.Mock(side_effect=error),
-            check_generation=mock.DEFAULT,
             read_deployment=mock.DEFAULT,
             RebuildProgress=mock.DEFAULT,
             read_deployed_catalog=lambda *_: catalog,
