@@ -194,12 +194,12 @@ async def test_streamed_series_merge_with_written_ones(cassandra: CassandraSetti
         catalogue.enable_bulk_loads(lambda plan: BulkLoader(session, plan, 30, time.monotonic))
         await catalogue.write_all("streamed", [keys[:1]], np.array([TODAY - DAY]), np.array([TODAY - DAY]))
         columns = {"key": spans_from_strings(keys), "time": longs([TODAY] * len(keys))}
-        parts = [catalogue.find_new(insert, "time", columns, np.arange(len(keys)))]
+        parts = [catalogue.find_new(insert, "time", columns, np.arange(len(keys)), ("key",))]
         for row, time_ms in ((1, TODAY + HOUR), (2, -HOUR)):
             other_columns = columns | {"time": longs([time_ms] * len(keys))}
-            parts.append(catalogue.find_new(insert, "time", other_columns, np.array([row])))
+            parts.append(catalogue.find_new(insert, "time", other_columns, np.array([row]), ("key",)))
         assert await catalogue.try_load(parts, TODAY)
-        assert catalogue.find_new(insert, "time", columns, np.arange(len(keys))) is None
+        assert catalogue.find_new(insert, "time", columns, np.arange(len(keys)), ("key",)) is None
         await catalogue.write_all("streamed", [keys[1:2]], np.array([TODAY - HOUR]), np.array([TODAY]))
         delete_series(session, tables.keyspace, "streamed", keys.pop(3), TODAY)
         partitions = f"series_catalogue WHERE table_name = 'streamed' AND shard IN {tuple(range(SHARDS))}"

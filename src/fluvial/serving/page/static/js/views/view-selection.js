@@ -41,8 +41,13 @@ async function findSpan(resolutions, keys, span, signal) {
     if (!newest.length) continue;
     const to = Math.max(...newest) + table.step_ms;
     if (span < Infinity) return { from: to - span, to };
-    const oldest = resolutions.slice(position).find((view) => !view.retention_ms) ?? resolutions.at(-1);
-    return { from: Math.min(...newest, ...(await edgesOf(oldest, "oldest"))), to };
+    let from = Math.min(...newest);
+    for (const view of resolutions.slice(position)) {
+      const oldest = Math.min(...(await edgesOf(view, "oldest")));
+      // A coarser row begins before its first event, so it counts only if it also ends before the finer rows.
+      if (oldest + view.step_ms <= from) from = oldest;
+    }
+    return { from, to };
   }
   return {};
 }
