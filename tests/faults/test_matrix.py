@@ -41,4 +41,4 @@ def test_invariants_hold_after_kills(cluster_settings: Settings, tmp_path: Path)
     outcome = ViewTrial(SHORT, SEED, cluster_settings, tmp_path).run()
     assert outcome.events > 1_000
     assert len(outcome.recoveries) == 3, outcome.faults
-    assert outcome.violations == [], f"seed {SEED}"
+    assert not outcome.violations, "\n".join([f"seed {SEED}", *outcome.violations])

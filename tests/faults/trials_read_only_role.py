@@ -92,9 +92,7 @@ async def test_role_can_read_for_the_api_and_nothing_else(superuser: CassandraSe
         assert not can_connect(settings.model_copy(update={"username": None}))
         with connected(role_settings, "read") as session, ThreadPoolExecutor(2) as pool:
             reader = CassandraReader(session, settings.keyspace)
-            async with api_client(
-                api_app(build_api(ROLE, reader, pool, live=None, pipeline=None, rules=tuple))
-            ) as http:
+            async with api_client(api_app(build_api(ROLE, reader, pool, live=None, status=None, rules=tuple))) as http:
                 span = {"from": "2026-03-01T12:00:00Z", "to": "2026-03-01T13:00:00Z"}
                 for path, params in (
                     ("/readyz", {}),

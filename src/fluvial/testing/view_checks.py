@@ -28,7 +28,7 @@ from fluvial.testing.cassandra import Key, RowCells, python_value
 from fluvial.testing.simulation import Simulation
 from fluvial.testing.view_epochs import PrefixQuery, check_epochs, find_refused
 
-_OUTCOMES = ("ticks", "aggregated", "duplicates", "late", "filtered", "dead_lettered")
+_OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered", "dead_lettered")
 
 
 class ViewChecks:

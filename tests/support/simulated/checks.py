@@ -40,9 +40,9 @@ class AllChecks(Checks):
         yield from (f"I4: the dead letter of {place} has another payload" for place in altered)
 
     def ledger(self) -> Iterator[str]:
-        """Check that the newest checkpoints of the table count each event once, and each further copy as a duplicate."""
+        """Check that the newest checkpoints of each view count each event once, and each further copy as a duplicate."""
         for state_id, _, ledger in self.simulation.ledgers():
-            if counts := ledger.get(f"table:{SOURCE}"):
+            for view, counts in ledger.items() if state_id.topic == SOURCE else ():
                 values = [
                     value
                     for (partition, offset), value in self._values.items()
@@ -55,4 +55,4 @@ class AllChecks(Checks):
                     "dead_lettered": len(values) - len(good),
                 }
                 if {name: counts.get(name, 0) for name in expected} != expected:
-                    yield f"I4: {state_id}: the ledger of the table is {counts}, but the log has {expected}"
+                    yield f"I4: {state_id}: the ledger of {view} is {counts}, but the log has {expected}"

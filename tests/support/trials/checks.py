@@ -15,6 +15,7 @@ from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.operations.audit.plain_reading import read_messages
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.views.messages.marks import MARK_KEY
 from support.trials.load import Journal
 
 MAX_SHOWN = 5
@@ -32,7 +33,7 @@ class Message:
     @property
     def is_mark(self) -> bool:
         """Whether a worker has written it. Each record of a trial's load has a key."""
-        return self.key is None and self.value is None
+        return self.key in (None, MARK_KEY)
 
 
 def read_topic(kafka: KafkaSettings, topic: str) -> list[Message]:
@@ -72,23 +73,23 @@ def check_log(journal: Journal, topic: str, log: Iterable[Message]) -> list[str]
 
 
 def check_ledger(settings: Settings, catalog: Catalog, event_counts: Mapping[str, int]) -> list[str]:
-    """I4: check that the ledger of the last checkpoints covers the log and adds up, and that tables count each event once.
+    """I4: check that the ledger of the last checkpoints covers the log and adds up, and that views count each event once.
 
     ``event_counts`` has the number of different valid events, by table.
     """
-    lines, counted = [], Counter[str]()
+    lines, counted = [], Counter[tuple[str, str]]()
     for entry in read_ledger(settings, catalog):
         where = f"I4: {entry.name} of {entry.topic}[{entry.partition}]"
-        counted[entry.name] += entry.aggregated
+        counted[entry.name, entry.topic] += entry.aggregated
         if not entry.adds_up:
             lines.append(f"{where} does not add up: {entry}")
         if entry.covered != entry.end:
             lines.append(f"{where}: the last checkpoint covers {entry.covered} of {entry.end}")
-    return lines + [
-        f"I4: {table} has counted {counted[f'table:{table}']} of {count} events"
-        for table, count in event_counts.items()
-        if counted[f"table:{table}"] != count
-    ]
+    for view in catalog.views:
+        for name in view.tables.keys() & event_counts.keys():
+            if (count := counted[view.name, catalog.tables[name].task_topic]) != event_counts[name]:
+                lines.append(f"I4: {view.name} has counted {count} of {event_counts[name]} events of {name}")
+    return lines
 
 
 def check_dead_letters(

@@ -162,8 +162,7 @@ class DeviceTrial(Trial):
         """I4: check that a worker's ledger counts every event once, and every repeated one as a duplicate."""
         events = self.outcome.events
         expected = {"aggregated": events, "duplicates": repeats, "dead_lettered": 0}
-        of_table = [line for line in ledger if line.name.startswith("table:")]
-        found = {name: sum(getattr(line, name) for line in of_table) for name in expected}
+        found = {name: sum(getattr(line, name) for line in ledger if line.topic == self.topic) for name in expected}
         if found != expected:
             self.add_violation(f"I4: the worker counted {found}, expected {expected}")
         if not all(line.adds_up and line.covered == line.end for line in ledger):

@@ -59,12 +59,10 @@ def test_old_windows_do_not_expire(declaration: Declaration) -> None:
     assert len(run(expiring, [order(NINE)], schema_dir=declaration.schema_dir).rows) == 1
 
 
-def test_late_events_count_and_dead_letters_are_returned_with_their_cause(declaration: Declaration) -> None:
+def test_late_events_count_and_values_that_are_not_finite_do_not(declaration: Declaration) -> None:
     late, bad = order(NINE - timedelta(hours=3)), order(NINE, float("nan"))
     result = run(declaration, [order(NINE), late, bad])
     assert [(row["window_start"], row["count"]) for row in result.rows] == [(late["event_time"], 1), (NINE, 1)]
-    assert len(result.dead_letters) == 1
-    assert "amount" in result.dead_letters[0].error_message
 
 
 def test_rows_are_those_of_the_given_rollup(declaration: Declaration) -> None:
