@@ -27,14 +27,15 @@ SECTIONS = {
     "fluvial.library": "Library",
     "fluvial.base.query": "Library",
     "": "Declarations",
-    "fluvial.pipelines.declare.windows": "Windows",
-    "fluvial.pipelines.aggregates": "Aggregates",
-    "fluvial.pipelines.declare.alert_rules": "Alert rules",
+    "fluvial.stream_apps.declare.pipelines.windows": "Windows",
+    "fluvial.stream_apps.declare.pipelines.aggregate": "Aggregates",
+    "fluvial.stream_apps.declare.pipelines.aggregates": "Aggregates",
+    "fluvial.stream_apps.declare.pipelines.alert_rules": "Alert rules",
     "fluvial.client": "Clients of the gateway",
 }
 # Their `__all__` is public too.
 MODULES = {"fluvial.serving.sql": "SQL without asyncio", "fluvial.testing": "Tests without servers"}
-# The public methods of other classes are for the planner and the engine.
+# The public methods of other classes are for the planner.
 WITH_METHODS = ("fluvial.library", "fluvial.client", "fluvial.testing", "fluvial.serving.sql")
 TABLES = {"Args": "argument", "Attributes": "attribute", "Raises": "error"}
 LINE_WIDTH = 100
@@ -105,7 +106,7 @@ def _constructor(kind: type) -> list[str]:
         for node in _definition(base).body
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name)
     }
-    fields = [field for field in dataclasses.fields(kind) if field.init and field.name != "merges_states"]
+    fields = [field for field in dataclasses.fields(kind) if field.init]
 
     def describe(field: dataclasses.Field[Any]) -> str:
         default = "" if field.default is dataclasses.MISSING else f" = {_short_repr(field.default)}"
@@ -134,7 +135,9 @@ def _parameters(function: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
     parameters = [describe(a, d) for a, d in zip(declared.args, defaults, strict=True) if a.arg != "self"]
     if declared.vararg or declared.kwonlyargs:
         parameters.append("*" + (describe(declared.vararg, None) if declared.vararg else ""))
-    parameters += map(describe, declared.kwonlyargs, declared.kw_defaults, strict=True)
+    parameters += [
+        describe(a, d) for a, d in zip(declared.kwonlyargs, declared.kw_defaults, strict=True) if a.arg != "parsed"
+    ]
     return parameters + ([f"**{describe(declared.kwarg, None)}"] if declared.kwarg else [])
 
 
@@ -166,6 +169,5 @@ def _docstring(text: str) -> Iterator[str]:
         yield from (f"| {TABLES[title]} | meaning |", "|---|---|")
         for item in re.split(r"\n(?=    \S)", body):
             names, _, meaning = item.strip().partition(": ")
-            if not meaning.startswith("set by the planner"):
-                yield f"| {', '.join(f'`{name}`' for name in names.split(', '))} | {cell(meaning)} |"
+            yield f"| {', '.join(f'`{name}`' for name in names.split(', '))} | {cell(meaning)} |"
         yield ""

@@ -6,11 +6,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fluvial.base.formats.avro.schema import SCHEMA_DIR, load_schema
-from fluvial.base.formats.durations import format_duration
-from fluvial.pipelines.declare.alert_rules import AlertRule, Silence
-from fluvial.pipelines.plan.planned import PlannedPipeline
-from fluvial.pipelines.shipped import DECLARATION, SENSOR_MINUTE
-from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.shipped import APPLICATIONS, load_shipped
+from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS
 from fluvial.stream_apps.plan.graph import Catalog
 
 from . import NOTE, cell
@@ -23,21 +20,29 @@ HEAD = f"""{NOTE}
 bytes, the datum); producers can also put the id or GUID into the header `__value_schema_id`. Subjects are named
 `<topic>-value`, with the compatibility `BACKWARD_TRANSITIVE`. Partitions are murmur2 of the key, as in Java clients.
 
-## Pipelines
-"""
+## Shipped views
+
+[iot.sql](../../stream_apps/iot.sql) and [social.sql](../../stream_apps/social.sql) declare these views over the built-in
+topics. The setting [`worker.shipped`](settings.md#worker) chooses among them. `day` is the UTC day of `window_start`, and
+`month` the first day of its month. A partition has its newest rows first. A row says `final` from one minute after the end of
+its window, and late events still change it.
+
+| view | partition key | further columns |
+|---|---|---|"""
 TOPICS = """
-A duplicate has the same value in the first identity field that is not null. *+ time* means that the event time must be equal,
-too. The [Python API](python.md#pipeline) explains all fields.
+A reading is stored once for each `sensor_id`, `metric`, `event_time` and `sequence`; without a `sequence`, its `value` counts
+instead. A post is stored once for each `author_id` and `post_id`. The tables of these topics keep all events. To let readings
+expire, declare `Declaration(topics=replace(READINGS, retention=timedelta(days=90)))` in a Python file, with `READINGS` from
+`fluvial.stream_apps.declare.topics`.
 
 ## Topics
 
 | topic | content | Avro record |
 |---|---|---|"""
-MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `fluvial.LateEvent` |
+MORE_TOPICS = """| `fluvial.alerts` | [alerts](../results.md#raise-alerts), if a view raises any | `fluvial.Alert` |
 | `<topic>.dead-letter` | records of any topic above that could not be processed | `fluvial.DeadLetter` |
 | `<topic>.source.dead-letter` | invalid records of an [external source](sources.md) | `fluvial.DeadLetter` |
 | `<topic>.source.position` | how far that source is copied; compacted, one partition | none: JSON |
-| `social.deletions` | deleted posts; created by [`fluvial feed`](sources.md#deleted-posts) | `fluvial.social.PostDeletion` |
 | `fluvial.pseudonym-keys` | fingerprints of the pseudonym keys; created at their first use; one partition | none: JSON |
 | `fluvial.feeds.cursors` | positions of feeds; created by `fluvial feed`; compacted, one partition | none: JSON |
 | `TABLE` | the records of a table | [that of its columns](records.md#column-types) |
@@ -53,62 +58,31 @@ MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `
 
 The record key of a built-in event topic is one text field (`sensor_id`, `author_id`).
 Tables have [their own rules](records.md#record-key).
-[Late events and dead letters](../changes.md#fix-dead-letters) keep the key of the source record. Keys of rekeyed and
-result topics consist of the key fields.
-
-**Ticks** are records with a null value and the header `fluvial-tick`: an instant in epoch milliseconds as decimal text. In
-rekeyed topics the header `fluvial-upstream` names the partition that sent it. They advance
-[event time](../pipelines.md#time-and-lateness). A tick of the year 1 with an empty key has no effect on results; imports and
-tickers publish it to read Kafka's clock.
+[Dead letters](../changes.md#fix-dead-letters) keep the key of the source record.
 
 ## Avro records
-
-A result record, `fluvial.results.<name>`, has the columns of its [Cassandra table](#cassandra-tables) without `day` or `month`.
-The records `fluvial.repartition.<name>` are internal.
 """
 TABLES = """## Cassandra tables
 
-In the keyspace `cassandra.keyspace`. Result rows are written completely, with the write timestamp
-`(generation << 44) | source_offset`. `day` is the UTC day and `month` the first day of the UTC month of the window's start.
-Rows are sorted by time, newest first. `sensor_readings` is only written with `sink.raw_readings`. `schema_migrations` lists
+The keyspace `cassandra.keyspace` has these beside [those of the views](results.md#cassandra-tables). `schema_migrations` lists
 the CQL files that `fluvial init` has applied.
 """
 TABLE = re.compile(r"^CREATE TABLE IF NOT EXISTS (\w+) \((.*?)^\) WITH .*?comment = '([^']*)'", re.M | re.S)
-UNITS = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s"))
-ROLES = {
-    "events": "events",
-    "rekeyed": "copies of events or rows under another key",
-    "results": "result rows",
-    "alerts": "[alerts](../results.md#raise-alerts); only if rules are declared",
-}
 
 
 def page() -> str:
     """Return the page."""
-    rule = AlertRule("any", SENSOR_MINUTE.name, Silence(1))
-    catalog = Catalog([DECLARATION, Declaration(alerts=(rule,))])
-    topics = [f"| `{t.name}` | {ROLES[t.role]} | `{_full_name(t.schema)}` |" for t in catalog.topics if t.role in ROLES]
-    schemas = {_full_name(t.schema): t.schema for t in catalog.topics if t.role != "results"}
-    deletion = load_schema("fluvial.social.PostDeletion")
-    public_schemas = [schema for schema in schemas.values() if schema["namespace"] != "fluvial.repartition"]
-    records = [line for s in (*public_schemas, deletion) for line in _record(s)]
-    return "\n".join([HEAD, *_pipelines(catalog), TOPICS, *topics, MORE_TOPICS, *records, TABLES, *_tables()])
+    topics = [f"| `{topic.name}` | events | `{topic.event}` |" for topic in SHIPPED_TOPICS]
+    names = [*(topic.event for topic in SHIPPED_TOPICS), "fluvial.Alert", "fluvial.DeadLetter"]
+    records = [line for name in names for line in _record(load_schema(name))]
+    return "\n".join([HEAD, *_views(), TOPICS, *topics, MORE_TOPICS, *records, TABLES, *_tables()])
 
 
-def _pipelines(catalog: Catalog) -> Iterator[str]:
-    yield "| pipeline | reads | key | window | time | lateness | identity | aggregates | bucket |"
-    yield "|---|---|---|---|---|---|---|---|---|"
-    for p in catalog.engine.pipelines:
-        key = ", ".join(f"`{n}`" for n in p.key)
-        cells = (
-            f"`{p.name}`",
-            f"`{p.source}`",
-            key,
-            p.window.describe(),
-            *((p.time, format_duration(p.lateness_ms)) if p.window.becomes_final else ("–", "–")),
-            _identity(p),
-        )
-        yield f"| {' | '.join((*cells, ', '.join(p.aggregates), p.table.bucket or 'none'))} |"
+def _views() -> Iterator[str]:
+    for view in Catalog(list(map(load_shipped, APPLICATIONS))).views:
+        key = view.layout.partition_key
+        others = (column.name for column in view.columns if column.name not in key)
+        yield f"| `{view.name}` | {' | '.join(', '.join(f'`{name}`' for name in names) for names in (key, others))} |"
 
 
 def _record(schema: Mapping[str, Any]) -> Iterator[str]:
@@ -148,8 +122,3 @@ def _avro(kind: Any) -> str:
 
 def _full_name(schema: Mapping[str, Any]) -> str:
     return f"{schema['namespace']}.{schema['name']}"
-
-
-def _identity(p: PlannedPipeline) -> str:
-    named = " or ".join(f"`{f}`" for f in p.identity)
-    return f"{named} + time" if p.identity and p.identity_has_time else named

@@ -63,8 +63,8 @@ class Declaration(metaclass=CheckedArguments):
     views: tuple[View, ...] = field(default=(), kw_only=True, repr=False)
     macros: tuple[Macro, ...] = field(default=(), kw_only=True, repr=False)
     functions: tuple[Function[..., Any], ...] = field(default=(), kw_only=True, repr=False)
-    # No argument, so that `dataclasses.replace` cannot pair a text with other statements.
-    sql: SqlSource | None = field(default=None, init=False, repr=False, compare=False)
+    # The text from which statements were read, and these statements. `dataclasses.replace` can give it others.
+    parsed: tuple[SqlSource, object] | None = field(default=None, kw_only=True, repr=False, compare=False)
 
     if TYPE_CHECKING:
 
@@ -81,6 +81,7 @@ class Declaration(metaclass=CheckedArguments):
             views: Sequence[View] = (),
             macros: Sequence[Macro] = (),
             functions: Function[..., Any] | Sequence[Function[..., Any]] = (),
+            parsed: tuple[SqlSource, object] | None = None,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -104,6 +105,11 @@ class Declaration(metaclass=CheckedArguments):
         object.__setattr__(self, "views", as_tuple_of(self.views, View, "Declaration: views"))
         object.__setattr__(self, "macros", as_tuple_of(self.macros, Macro, "Declaration: macros"))
         object.__setattr__(self, "functions", as_functions(self.functions))
+
+    @property
+    def sql(self) -> SqlSource | None:
+        """The text of its tables, views and macros."""
+        return self.parsed[0] if self.parsed and self.parsed[1] == (self.tables, self.views, self.macros) else None
 
     @property
     def needs_translation(self) -> bool:
@@ -148,26 +154,10 @@ def parse_sql(source: SqlSource) -> Declaration:
     from fluvial.stream_apps.declare.sql.statements import read_statements  # loads DuckDB
 
     tables, views, macros = read_statements(source.text, source.file)
-    declaration = Declaration(tables=tables, views=views, macros=macros)
-    object.__setattr__(declaration, "sql", source)
-    return declaration
+    statements = (tuple(tables), tuple(views), tuple(macros))
+    return Declaration(tables=tables, views=views, macros=macros, parsed=(source, statements))
 
 
 def add_functions(declaration: Declaration, functions: object) -> Declaration:
-    """Return a declaration with one further function or several. It keeps its SQL text."""
-    extended = replace(declaration, functions=(*declaration.functions, *as_functions(functions)))
-    object.__setattr__(extended, "sql", declaration.sql)
-    return extended
-
-
-def translate_declarations(declarations: Sequence[Declaration]) -> tuple[list[Declaration], dict[str, tuple[str, ...]]]:
-    """Return declarations that have only SQL, functions and topics, and warnings by the name of a view.
-
-    Raises:
-        PipelineError, SchemaError: they contradict each other, or do not match their Avro schemas.
-    """
-    if not any(declaration.needs_translation for declaration in declarations):
-        return list(declarations), {}
-    from fluvial.stream_apps.declare.pipelines.translation.declarations import translate  # loads DuckDB and Arrow
-
-    return translate(declarations)
+    """Return a declaration with one further function or several."""
+    return replace(declaration, functions=(*declaration.functions, *as_functions(functions)))

@@ -12,8 +12,9 @@ from pathlib import Path
 from fluvial.base.transport.connection import accepts_connections
 from fluvial.errors import FluvialError, TransportError
 from fluvial.settings import Settings
-from fluvial.stream_apps.declare.declaration import Declaration, SqlSource, parse_sql, translate_declarations
+from fluvial.stream_apps.declare.declaration import Declaration, SqlSource, parse_sql
 from fluvial.stream_apps.declare.sql.functions import MissingFunction
+from fluvial.stream_apps.declare.translating import translate_declarations
 from fluvial.stream_apps.plan.applied import (
     AppliedDeclarations,
     describe_topics,
@@ -86,7 +87,7 @@ def read_proposed_declarations(settings: Settings) -> Declared:
 
 
 def load_proposed_catalog(settings: Settings) -> Catalog:
-    """Return the graph of `read_proposed_declarations`, with any SQL that an upgrade has generated. Raises like `load_catalog`."""
+    """Return the graph of `read_proposed_declarations`, with any SQL of an upgrade. Raises like `load_catalog`."""
     declared = read_proposed_declarations(settings)
     if accepts_connections(settings.kafka):
         applied = read_applied(settings)
@@ -131,7 +132,7 @@ def _translate_files(applied: AppliedDeclarations, local: Sequence[Declaration])
     if not any(declaration.needs_translation for declaration in local):
         return []
     deployed = [parse_sql(source) for source in applied.sql if source.origin != "translated"]
-    given = [*deployed, *(declaration for declaration in local if not declaration.sql)]
+    given = [*deployed, *(replace(one, tables=(), views=(), macros=()) for one in local)]
     try:
         return translate_declarations(given)[0][len(given) :]
     except FluvialError:

@@ -11,10 +11,11 @@ from fluvial.base.formats.division import PACK_SCHEMA, Division, is_task_topic, 
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC
-from fluvial.stream_apps.declare.declaration import Declaration, translate_declarations
+from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.sql.definitions import Macro, SavedQuery, SqlTable
 from fluvial.stream_apps.declare.sql.functions import MissingFunction
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, SOURCE_SUFFIX, Topic
+from fluvial.stream_apps.declare.translating import translate_declarations
 from fluvial.stream_apps.plan.drafts import GraphDraft
 from fluvial.stream_apps.plan.planner import GRAPH_PASSES
 from fluvial.stream_apps.plan.plans import TopicPlan, plan_topics
@@ -258,7 +259,7 @@ class Catalog:
         return tuple({topic.name: topic for topic in (*self.newest.topics, *self.original.topics)}.values())
 
     def schema_of(self, topic: str) -> dict[str, Any]:
-        """Return the Avro schema of a topic of events, repartitioned rows or results. For a task topic, that of the packed records.
+        """Return the Avro schema of a topic that views read or write. For a task topic, that of the packed records.
 
         Raises:
             SchemaError: the graph has no such topic.

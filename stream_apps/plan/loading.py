@@ -19,6 +19,7 @@ from fluvial.stream_apps.declare.shipped import APPLICATIONS, load_shipped
 from fluvial.stream_apps.declare.sql.definitions import Location
 from fluvial.stream_apps.declare.sql.functions import list_functions
 from fluvial.stream_apps.declare.sql.problems import Problems, find_location
+from fluvial.stream_apps.declare.translating import check_lookup_pseudonyms
 from fluvial.stream_apps.plan.deployed_subjects import DeployedSubjects, HasSubject
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.shipped_need import choose_shipped
@@ -126,6 +127,7 @@ def list_names(settings: Settings) -> list[str]:
 
 
 def _build_catalog(settings: Settings, declared: Declared, has_subject: HasSubject) -> Catalog:
+    check_lookup_pseudonyms(declared.declarations, settings.gateway.pseudonyms)
     shipped = [] if declared.is_complete else choose_shipped(settings, declared.declarations, has_subject)
     catalog = Catalog([*shipped, *declared.declarations], settings.kafka)
     if not catalog.views and not catalog.event_topics:

@@ -11,6 +11,7 @@ import random
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 
@@ -88,7 +89,7 @@ SCHEMAS = [
 class ShareAbove(Aggregate):
     limit: float
 
-    state = {"above": int}
+    state: ClassVar = {"above": int}
 
     def add(self, state, time, value):
         if value > self.limit:
@@ -103,8 +104,8 @@ class ShareAbove(Aggregate):
 
 @dataclass(frozen=True)
 class Newest(Aggregate):
-    inputs = {"field": FieldValue}
-    state = {"value": FieldValue, "time": int}
+    inputs: ClassVar = {"field": FieldValue}
+    state: ClassVar = {"value": FieldValue, "time": int}
     result_type = FieldValue
 
     def add(self, state, time, value):

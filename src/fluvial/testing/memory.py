@@ -148,7 +148,7 @@ class Result:
     tables: dict[str, list[dict[str, Any]]]
     dead_letters: list[InvalidEvent] = field(default_factory=list)
     alerts: list[dict[str, Any]] = field(default_factory=list)
-    #: The view that `run` was given, if it was not given a whole declaration.
+    #: The view that `run` was given in Python, if there is just one.
     subject: str | None = field(default=None, repr=False)
 
     @property

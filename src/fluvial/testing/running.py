@@ -70,7 +70,8 @@ def run(
             not_copied = _publish_in_rounds(worker, deployment, lookups or {})
             not_copied += _publish_in_rounds(worker, deployment, name_inputs(given, topic))
         result = worker.run()
-    subject = None if isinstance(declared, Declaration) else declared.name
+    given_names = [one.name for one in declared.pipelines] if isinstance(declared, Declaration) else [declared.name]
+    subject = given_names[0] if len(given_names) == 1 else None
     return replace(result, dead_letters=[*not_copied, *result.dead_letters], subject=subject)
 
 

@@ -256,6 +256,7 @@ class View:
         order: the columns by which each partition of its table is sorted, with their directions.
         bucket: the span of time that a partition covers; None derives it.
         renames: its table may have columns under former names, whose values frozen rows keep.
+        zone: the time zone in which its readers take and show times by default.
         on_expiry: None if it must be exact without keeping expired events.
         functions: the Python functions that it may call. The planner sets them.
     """
@@ -277,6 +278,7 @@ class View:
     renames: tuple[ColumnRename, ...] = field(default=(), kw_only=True, repr=False)
     on_expiry: OnExpiry | None = field(default=None, kw_only=True)
     on_expiry_location: Location = field(default=Location(), kw_only=True, compare=False, repr=False)
+    zone: str | None = field(default=None, kw_only=True, repr=False)
     is_materialized: bool = field(default=True, kw_only=True)
     column_names: tuple[str, ...] = field(default=(), kw_only=True)
     written: str = field(default="", kw_only=True, compare=False, repr=False)

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from zoneinfo import available_timezones
 
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.stream_apps.declare.sql.definitions import (
@@ -24,7 +25,18 @@ from fluvial.stream_apps.declare.sql.tokens import Cursor, Token, replace_backti
 
 _HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
 _ALERT_OPTIONS = ("severity", "value", "bound", "rule")
-_VIEW_OPTIONS = ("key", "order", "time", "bucket", "retention", "on_expiry", RENAMED_FROM, "alert", *_ALERT_OPTIONS)
+_VIEW_OPTIONS = (
+    "key",
+    "order",
+    "time",
+    "bucket",
+    "retention",
+    "on_expiry",
+    "zone",
+    RENAMED_FROM,
+    "alert",
+    *_ALERT_OPTIONS,
+)
 _SEVERITIES = ("info", "warning", "critical")
 # Cassandra's greatest time to live.
 _MAX_RETENTION_DAYS = 20 * 365
@@ -99,6 +111,10 @@ def _read_view(cursor: Cursor, name: Token) -> View:
         view = replace(view, retention_ms=_read_retention(retention, view), retention_location=retention.location)
     if on_expiry := options.get("on_expiry"):
         view = replace(view, on_expiry=_read_on_expiry(on_expiry), on_expiry_location=on_expiry.location)
+    if zone := options.get("zone"):
+        if zone.value not in available_timezones():
+            zone.location.refuse(f"zone is {zone.value!r}", "give an IANA name, as in zone = 'Europe/Berlin'")
+        view = replace(view, zone=str(zone.value))
     if renamed_from := options.get(RENAMED_FROM):
         view = replace(view, renames=read_renames(renamed_from))
     return view

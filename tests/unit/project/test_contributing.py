@@ -27,7 +27,6 @@ from support.view_runs import ViewRun
 ROOT = Path(__file__).parents[3]
 GUIDE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
 DESIGN = (ROOT / "docs/design.md").read_text(encoding="utf-8")
-PIPELINES = (ROOT / "docs/pipelines-design.md").read_text(encoding="utf-8")
 TOP_FOLDERS = ("deploy/", "docs/", "producers/", "schemas/", "sinks/", "src/", "stream_apps/", "tests/")
 
 
@@ -38,7 +37,7 @@ def read_blocks(language):
 def test_named_paths_exist():
     """A section can say where its short paths are."""
     paths = []
-    for section in (*re.split(r"^#+ ", GUIDE + PIPELINES, flags=re.M), DESIGN):
+    for section in (*re.split(r"^#+ ", GUIDE, flags=re.M), DESIGN):
         base = re.search(r"Short paths are in `(.+?)`", section)
         names = re.findall(r"`([\w/-]+(?:/|\.(?:py|md|sql|txt)))`", section)
         paths += [base[1] + name if base and not name.startswith(TOP_FOLDERS) else name for name in names]
@@ -71,7 +70,7 @@ def test_tree_has_the_order_that_the_linter_checks():
     contracts = ConfigParser()
     contracts.read(ROOT / ".importlinter")
     for contract, indent, first, last in [
-        ("package", "  ", "pipelines", "serving"),
+        ("package", "  ", "cli", "serving"),
         ("stream_apps", "  ", "views", "declare"),
         ("base", "    ", "archive", "diagnostics"),
     ]:

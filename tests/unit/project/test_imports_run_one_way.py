@@ -2,7 +2,6 @@
 
 import ast
 import re
-import sys
 from functools import cache
 from graphlib import TopologicalSorter
 from importlib.util import resolve_name
@@ -10,33 +9,12 @@ from pathlib import Path
 
 import pytest
 
-import fluvial
 from support.sources import list_import_statements
 
-PIPELINES = "pipelines"
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
-# The oracle shares nothing with the engine but the declarations; the standard library comes on top.
-DATA = {
-    *(
-        f"fluvial.stream_apps.declare.{name}"
-        for name in ("calendars", "defaults", "external", "opaque", "tables", "topics", "windows")
-    ),
-    *(
-        f"fluvial.{PIPELINES}.declare.{name}"
-        for name in ("alert_rules", "functions", "joins", "lookups", "pipelines", "tables", "windows")
-    ),
-    "fluvial.base.formats.durations",
-    f"fluvial.{PIPELINES}.plan.planned",
-    "fluvial.operations.audit.options",
-    "fluvial.operations.audit.differences",
-    "fluvial.stream_apps.plan.outlines",
-}
-ORACLE = {"fluvial.pipelines.aggregates", "fluvial.pipelines.oracle", "fluvial.operations.audit.plain_reading", *DATA}
-ORACLE_LIBRARIES = {"fastavro", "confluent_kafka", "cassandra", "numpy"}
-# The oracle has its own reader on purpose; the other two create topics, users and permissions.
+# Audits have their own reader on purpose; the other two create topics, users and permissions.
 KAFKA_CLIENT_PACKAGES = (
     "base.transport",
-    f"{PIPELINES}.oracle",
     "operations.audit.plain_reading",
     "deployment.provision",
     "operations.cluster",
@@ -106,40 +84,9 @@ def test_few_packages_import_a_client_of_kafka() -> None:
     assert [module for module in users if not any(is_inside(module, name) for name in KAFKA_CLIENT_PACKAGES)] == []
 
 
-def test_repair_does_not_depend_on_replay() -> None:
-    """Also not indirectly. The layers would allow it for `services.repair_sources`."""
-    pending = {module for module in modules() if "repair" in module.split(".") and is_inside(module, PIPELINES)}
-    pending |= {"fluvial.pipelines.repair.server_log"}
-    dependencies = {"fluvial"}  # not followed: it names the whole public interface, and loads it on demand
-    while pending:
-        dependencies |= pending
-        pending = {name for module in pending for name in imports(modules()[module]) & modules().keys()} - dependencies
-    assert "fluvial.stream_apps.log.sources" in dependencies
-    assert [module for module in dependencies if is_inside(module, f"{PIPELINES}.replay")] == []
-
-
-def test_the_oracle_shares_no_code_with_the_engine() -> None:
-    paths = sorted((Path(fluvial.__file__).parent / "pipelines" / "oracle").glob("*.py"))
-    assert len(paths) > 5
-    for path in (*paths, modules()["fluvial.operations.audit.plain_reading"]):
-        for module in imports(path):
-            top = module.split(".")[0]
-            ours = module == "fluvial" or any(f"{module}.".startswith(f"{m}.") for m in ORACLE)
-            known = (
-                ours
-                or module == f"fluvial.{PIPELINES}.declare"
-                or top in sys.stdlib_module_names
-                or top in ORACLE_LIBRARIES
-            )
-            assert known, f"{path.name} imports {module}"
-
-
-def test_the_declarations_that_the_oracle_reads_are_data_only() -> None:
-    found = modules()
-    for module in DATA:
-        imported = imports(found[module], when_imported=True) & found.keys()
-        assert {name for name in imported if not is_inside(name, f"{PIPELINES}.aggregates")} <= {
-            "fluvial.base.formats.parsing.arguments",
-            "fluvial.errors",
-            *DATA,
-        }
+def test_only_the_declarations_and_the_library_know_pipelines() -> None:
+    users = {
+        module for module, path in modules().items() if any(".declare.pipelines" in name for name in imports(path))
+    }
+    allowed = ("stream_apps.declare", "library", "testing")
+    assert {module for module in users if not any(is_inside(module, name) for name in allowed)} == {"fluvial"}

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 import fluvial
-from fluvial import Hopping, Pipeline, Session, Table, Tumbling
+from fluvial import Hopping, Session, Tumbling
 from fluvial.errors import PipelineError
 
 
@@ -33,11 +33,6 @@ def test_durations_are_milliseconds_or_timedeltas() -> None:
     assert (Tumbling(minute), Hopping(minute, minute / 2), Session(minute)) == (
         Tumbling(60_000), Hopping(60_000, 30_000), Session(60_000),
     )  # fmt: skip
-    pipeline = Pipeline(
-        "t", "e", ("k",), Tumbling(minute), ("count",), Table("t", ("k",)),
-        lateness_ms=5 * minute, idle_timeout_ms=timedelta(hours=1), early_ms=timedelta(0),
-    )  # fmt: skip
-    assert (pipeline.lateness_ms, pipeline.idle_timeout_ms, pipeline.early_ms) == (300_000, 3_600_000, 0)
 
 
 def test_a_fraction_of_a_millisecond_is_refused() -> None:

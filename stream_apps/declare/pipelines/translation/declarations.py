@@ -51,8 +51,6 @@ def translate(declarations: Sequence[Declaration]) -> tuple[list[Declaration], d
         replace(
             one, pipelines=(), alerts=(), lookups=(), topics=[t for t in one.topics if t.name not in sources.topics]
         )
-        if one.sql is None
-        else one
         for one in declarations
     ]
     return [*remaining, *translated], {name: query.notices for name, query in queries.items()}

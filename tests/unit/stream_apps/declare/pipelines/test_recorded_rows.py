@@ -42,7 +42,7 @@ def assert_same_tables(actual, name):
     for table in expected:
         rows, recorded = (index_rows(tables[table]) for tables in (actual, expected))
         assert len(rows) == len(actual[table])
-        differences |= {table: key for key in rows.keys() ^ recorded.keys()}
+        differences |= {(table, key): key in rows for key in list(rows.keys() ^ recorded.keys())[:3]}
         differences |= {
             f"{table}.{column}": (key, rows[key][column], value)
             for key in rows.keys() & recorded.keys()

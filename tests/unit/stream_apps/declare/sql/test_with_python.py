@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from fluvial import Calendar, Count, Declaration, Hopping, Lookup, Mean, Pipeline, Session, StdDev, Topic, Tumbling
+from fluvial import Calendar, Count, Declaration, Hopping, Lookup, Mean, Pipeline, Session, StdDev, Tumbling
 from fluvial.errors import PipelineError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -23,7 +23,7 @@ def declare(text, source="r", window=None):
 
 
 @pytest.mark.parametrize("name", ["iot_readings", '"iot.readings"'])
-def test_view_reads_a_shipped_topic_without_its_pipelines(name):
+def test_view_reads_a_shipped_topic_without_its_application(name):
     declaration = Declaration.from_sql(f"CREATE MATERIALIZED VIEW v AS FROM {name}")
     catalog = Catalog([declaration], KafkaSettings(topic_prefix="team-"))
     assert list(catalog.event_topics) == list(catalog.plans()) == ["team-iot.readings"]
@@ -53,9 +53,8 @@ def test_view_of_a_pipeline_over_a_table_has_the_rows_of_that_pipeline(window):
     events = [{"meter": "a", "t": f"2026-03-29T{hour}:00:00Z", "power": power} for hour, power in powers]
     declaration = declare("CREATE MATERIALIZED VIEW v AS FROM p", window=window)
     tables = run(declaration, {"r": events}, until="2026-05-01").tables
-    columns = ("meter", "window_start", "window_end", "events", "mean", "spread")
     assert len(tables["p"]) > 1
-    assert tables["v"] == [{name: row[name] for name in columns} for row in tables["p"]]
+    assert tables["v"] == tables["p"]
 
 
 @pytest.mark.parametrize(
@@ -63,7 +62,6 @@ def test_view_of_a_pipeline_over_a_table_has_the_rows_of_that_pipeline(window):
     [
         ("CREATE MATERIALIZED VIEW v AS FROM r", "v", "cannot read view v"),
         ("CREATE TABLE m (meter TEXT PRIMARY KEY, t TIMESTAMPTZ) WITH (version = 't')", "m", "the changing table m"),
-        ("", Topic("r", "shop.Order", key="meter"), 'use source="r"'),
     ],
 )
 def test_pipeline_only_reads_tables_of_events(text, source, message):
@@ -71,9 +69,7 @@ def test_pipeline_only_reads_tables_of_events(text, source, message):
         Catalog([declare(text, source)])
 
 
-def test_view_of_a_lookup_is_refused_with_the_table_to_use():
+def test_view_reads_a_lookup():
     lookups = Declaration(lookups=Lookup("prices", "tariff", {"price": "double"}))
-    with pytest.raises(PipelineError, match="cannot read lookup prices") as raised:
-        Catalog([lookups, Declaration.from_sql("CREATE MATERIALIZED VIEW v AS FROM prices")])
-    statement = raised.value.hint.partition("into ")[2].partition(", and")[0]
-    assert Declaration.from_sql(statement).tables[0].primary_key == ("tariff", "valid_from")
+    catalog = Catalog([lookups, Declaration.from_sql("CREATE MATERIALIZED VIEW v AS FROM prices")])
+    assert catalog.views[0].tables["prices"].primary_key == ("tariff", "valid_from")
