@@ -33,7 +33,7 @@ HOUR_MS = 3_600_000
 DECLARATION = """
 from fluvial import *
 
-ORDERS = Topic("orders", "Order", "id", source=External({source!r}, **{options!r}))
+ORDERS = Topic("orders", "Order", "id", identity="id", source=External({source!r}, **{options!r}))
 HOURS = Pipeline(source=ORDERS, key="id", window=Tumbling(3_600_000), aggregates={{"orders": Count(), {more}}}, table="hours")
 TOTALS = Pipeline(source=HOURS, key=(), window=Tumbling(3_600_000), aggregates={{"orders": Sum("orders")}}, table="totals")
 DECLARATION = Declaration([HOURS, TOTALS], schemas={schema!r})
@@ -151,7 +151,7 @@ def test_an_interrupted_change_of_options_and_types_leaves_no_former_row(shop: S
 
 
 @pytest.mark.trial
-def test_windows_whose_records_the_source_has_lost_keep_their_rows(shop: Shop) -> None:
+def test_events_whose_records_the_source_has_lost_stay_in_the_table(shop: Shop) -> None:
     shop.send([8, 9, 10])
     shop.run()
     shop.expire(13)
@@ -163,7 +163,7 @@ def test_windows_whose_records_the_source_has_lost_keep_their_rows(shop: Shop) -
     shop.interrupt("apply.amid-new-copy")
     for options in (("--yes",), ("--yes", "--rebuild", "hours")):
         shop.run("apply", *options)
-        assert shop.rows("orders", "coupons") == [(8, 10, None), (9, 10, None), (10, 10, 5)]
+        assert shop.rows("orders", "coupons") == [(8, 10, 0), (9, 10, 4), (10, 10, 5)]
         assert shop.rows("orders", table="totals") == [(8, 10), (9, 10), (10, 10)]
 
 
@@ -172,10 +172,10 @@ def test_a_change_can_be_limited_to_further_records(shop: Shop) -> None:
     shop.send([9])
     shop.run()
     shop.declare(where={"status": "real"})
-    shop.send([10])
-    assert "copied by another declaration" in shop.run().err
     assert shop.plan()[shop.topic]["reasons"] == ['option where is new: {"status": "real"}']
     assert "LOSES" in shop.run("apply", "--keep-copies", "--yes").out
+    shop.send([10])
+    shop.run()
     assert shop.rows("orders") == [(9, 10), (10, 8)]
     assert shop.plan() == {}
     shop.run("apply", "--rebuild", "orders")
@@ -258,7 +258,7 @@ def test_a_copier_that_takes_over_does_not_fail_the_change(
 JOINED = """
 from fluvial import *
 
-ORDERS = Topic("orders", "Order", "id", source=External({source!r}, time_zone="UTC"))
+ORDERS = Topic("orders", "Order", "id", identity="id", source=External({source!r}, time_zone="UTC"))
 CHECKS = Topic("checks", "Order", "id", source=External({source!r}, time_zone="UTC", where={{"status": {status!r}}}))
 CHECKED = Join(ORDERS, CHECKS, on="id", within=60_000)
 HOURS = Pipeline(
@@ -277,7 +277,7 @@ def test_a_join_is_rebuilt_with_a_new_copy_of_one_side(shop: Shop) -> None:
 
     shop.send([9])
     declare("test")
-    shop.run("init")
+    shop.run("apply", "--yes")
     shop.run()
     assert shop.rows("checked", table="checked") == [(9, 2)]
     declare("real")
