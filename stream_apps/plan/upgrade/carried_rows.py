@@ -1,6 +1,6 @@
 """Lets a view continue the rows of a pipeline whose events are gone.
 
-The conversion stores what the missing events have added to each row, the *carried* row, in a table. The view then is
+The conversion stores what the missing events have added to each row in a table of carried rows. The view then is
 
     SELECT key, window_start, window_end, sum(count) AS count, max(max) AS max, …
     FROM (FROM (its declared query) UNION ALL BY NAME FROM the carried rows) GROUP BY key, window_start, window_end

@@ -26,7 +26,6 @@ class Conversion:
         sql: the generated SQL, including that of earlier conversions.
         copy_topics: the topics of the tables that this conversion has generated.
         views: those that take the place of pipelines.
-        carried_views: those of them whose stored rows make up for all events that are gone.
         tables: the stored tables that it fills, or that those views read.
         generations: by the name of a pipeline, rekeyed topic or alert view, one above all that it has used.
         checkpoint_topics: the topics whose checkpoints have nothing but the states of pipelines.
@@ -37,7 +36,6 @@ class Conversion:
     sql: str
     copy_topics: Sequence[str]
     views: Sequence[str]
-    carried_views: Sequence[str]
     tables: Sequence[str]
     generations: Mapping[str, int]
     checkpoint_topics: Sequence[str]
@@ -46,10 +44,13 @@ class Conversion:
 
 def read_conversion(settings: Settings) -> Conversion | None:
     """Return the unfinished conversion, if there is one. Blocking; raises like `read_deployment`."""
-    document = open_worker_records(settings).read_newest(_KEY)
-    if document is None:
+    return decode_conversion(open_worker_records(settings).read_encoded().get(_KEY, b"null"))
+
+
+def decode_conversion(value: bytes) -> Conversion | None:
+    """Return what `store_conversion` has written."""
+    if (document := CONVERSION.parse(value, "the deployment topic")) is None:
         return None
-    CONVERSION.require_known(document, "the deployment topic")
     return Conversion(**{name: value for name, value in document.items() if name != CONVERSION.field})
 
 

@@ -22,6 +22,7 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
+from fluvial.stream_apps.plan.upgrade.covered_gaps import leave_out_covered_gaps
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.stream_apps.views.routing.positions import router_group
@@ -99,6 +100,7 @@ def find_incomplete_views(
         lacks += describe_worker_gaps(view.name, generation, manifests)
         # A recorded loss is usually the table's, in other words.
         lacks = lacks or list(describe_table_lacks(settings, view, generation, manifests))
+        lacks = leave_out_covered_gaps(settings, view, lacks)
         unread = [router_gaps[name] for name in view.tables if name in router_gaps]
         if rebuild is None or rebuild.status == "done":
             starts = _list_starts(view, rebuild, shuffle_starts.get(view.name), first_offsets)

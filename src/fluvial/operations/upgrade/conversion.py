@@ -26,6 +26,8 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.deployed import delete_checkpoints
 from fluvial.deployment.provision.alterations import alter_table, replace_schema
 from fluvial.deployment.provision.deployment import provision_keyspace
+from fluvial.deployment.provision.table_grants import read_pending_grants, record_grants, restore_grants
+from fluvial.deployment.provision.tables import change_schema
 from fluvial.deployment.provision.topic_settings import find_unsafe_topics, raise_settings
 from fluvial.deployment.provision.topics import create_missing_topics, delete_topics, topic_specs
 from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
@@ -76,7 +78,8 @@ def convert_and_apply(settings: Settings, catalog: Catalog, options: PlanOptions
     quiet_dialog = _leave_out_converted(dialog, conversion, options)
     apply_declarations(settings, catalog, replace(options, incomplete=True, waits=True), quiet_dialog)
     failpoints.hit("conversion.after-step")
-    _finish(settings, catalog, conversion)
+    delete_topics(KafkaAdmin.connect(settings.kafka).client, conversion.obsolete_topics)
+    store_conversion(settings, None)
     dialog.say("Converted.")
     return catalog
 
@@ -193,8 +196,11 @@ def _replace_pipelines(settings: Settings, catalog: Catalog, conversion: Convers
             session.execute(f"DELETE FROM {protect_name(SINK_PROGRESS_TABLE)} WHERE pipeline = %s", (result.name,))
             for shard in range(SHARDS):
                 session.execute(f"DELETE FROM {CATALOGUE} WHERE table_name = %s AND shard = %s", (result.name, shard))
+            record_grants(settings, session, result.name)
+            change_schema(session, f"DROP TABLE IF EXISTS {protect_name(result.name)}")
             alter_table(settings, session, result.spec, deployment.generation(result.name))
             failpoints.hit("conversion.after-step")
+        restore_grants(settings, session, read_pending_grants(settings))
 
 
 def _leave_out_converted(dialog: Dialog, conversion: Conversion, options: PlanOptions) -> Dialog:
@@ -219,17 +225,3 @@ def _leave_out_converted(dialog: Dialog, conversion: Conversion, options: PlanOp
         dialog.approve(others, protection)
 
     return replace(dialog, show_plan=show_plan, approve=approve, show_result=lambda *_: None)
-
-
-def _finish(settings: Settings, catalog: Catalog, conversion: Conversion) -> None:
-    """The ordinary apply has recorded that views lack deleted records. That is not so if they have carried rows."""
-    deployment = read_deployment(settings)
-    complete = set(conversion.carried_views)
-    for view in catalog.views:
-        inputs = {one.name for one in view.upstream if one.is_materialized}
-        if view.name in conversion.generations and view.name not in conversion.views and inputs and inputs <= complete:
-            complete.add(view.name)  # that of an alert rule
-    rebuilds = {name: replace(one, losses=()) for name, one in deployment.rebuilds.items() if name in complete}
-    store_deployment(settings, deployment.with_rebuilds(rebuilds))
-    delete_topics(KafkaAdmin.connect(settings.kafka).client, conversion.obsolete_topics)
-    store_conversion(settings, None)

@@ -55,9 +55,7 @@ class Copier:
         LogInput(self.settings, self.catalog, self.registry, table, log).read_history(reference)
         is_present = f"{quote_name(table.deleted)} IS NOT true" if table.deleted else "true"
         stored = f"SELECT {list_names(one.name for one in table.columns)} FROM {quote_name(name)}"
-        if missing := self.database.execute(
-            f"FROM ({rows}) WHERE {is_present} EXCEPT {stored} LIMIT 1"
-        ).to_arrow_table():
+        if missing := self.database.sql(f"FROM ({rows}) WHERE {is_present} EXCEPT {stored} LIMIT 1").to_arrow_table():
             raise ChangeError(f"table {name} cannot store the row {missing.to_pylist()[0]}", hint=_HINT)
         reference.clear_records(name)
 

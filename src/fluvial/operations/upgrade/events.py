@@ -26,6 +26,7 @@ class Events:
     Attributes:
         read_offsets: up to where the pipelines have read each partition; 0 if none has read the topic.
         is_stored: whether the former release has stored the table already, with records that Kafka has deleted.
+        missing_records: how many neither the log, the archive nor the stored table has.
         lacking_until_ms: no event that is gone has a later time. None if all are there.
     """
 
@@ -33,6 +34,7 @@ class Events:
     log: Log
     read_offsets: tuple[int, ...]
     is_stored: bool
+    missing_records: int
     lacking_until_ms: int | None
 
 
@@ -47,11 +49,14 @@ def survey_events(
     )
     archive = settings.worker.archive
     archived = archived_ranges(archive, table.topic, log) if archive and any(log.first_offsets) else {}
-    cut_partitions = [number for number, first in enumerate(log.first_offsets) if archived.get(number, (first,))[0]]
+    first_offsets = [archived.get(number, (first,))[0] for number, first in enumerate(log.first_offsets)]
+    cut_partitions = [number for number, first in enumerate(first_offsets) if first]
+    missing_records = sum(first_offsets)
     is_stored = bool(cut_partitions) and name in stored_tables
     if is_stored:
         with lease_files(settings), StoredTableReader(settings, catalog, name) as reader:
             partitions = [partition.table for partition in reader.read().values()]
+            missing_records = min(missing_records, reader.find_lacks(partitions).missing_records)
             if not reader.find_lacks(partitions).describe() and not any(one.history.horizon_ms for one in partitions):
                 cut_partitions = []
     times = []
@@ -62,7 +67,7 @@ def survey_events(
         times.append(settings.clients.now_ms())
     # Workers have refused the events that were further ahead of their records.
     until_ms = max(times) + int(settings.worker.max_ahead_seconds * 1000) if times else None
-    return Events(table, log, tuple(max(at.committed, 0) for at in positions), is_stored, until_ms)
+    return Events(table, log, tuple(max(at.committed, 0) for at in positions), is_stored, missing_records, until_ms)
 
 
 def load_events(

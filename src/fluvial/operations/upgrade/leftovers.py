@@ -30,6 +30,7 @@ class Leftovers:
     """What is to be converted.
 
     Attributes:
+        is_upgraded: whether the services are of this release already, because a view is declared after the upgrade.
         tables: the driver's description of each Cassandra table of a pipeline, by name.
         filled_names: those of the tables that have rows.
         successors: the declared views with the name of a pipeline.
@@ -37,6 +38,7 @@ class Leftovers:
     """
 
     deployment: DeploymentRecord
+    is_upgraded: bool
     states: Sequence[PipelineState]
     tables: Mapping[str, Any]
     filled_names: Collection[str]
@@ -77,14 +79,11 @@ def find_leftovers(settings: Settings, catalog: Catalog, session: Any) -> Leftov
     states = [] if is_upgraded else read_pipeline_states(settings, deployment)
     lookups = _find_lookups(settings, catalog, is_upgraded=is_upgraded)
     successors = [view.name for view in catalog.views if view.name in (*tables, *(state.owner for state in states))]
-    if not (states or successors or lookups):
+    if not (states or successors or any(name_lookup(settings, topic) in catalog.tables for topic in lookups)):
         return None
     with cassandra_errors():
         filled_names = {name for name in tables if has_rows(session, keyspace, name)}
-    has_versions = any(name_lookup(settings, topic) in catalog.tables for topic in lookups)
-    if not (states or has_versions or filled_names.intersection(successors) or (successors and not is_upgraded)):
-        return None  # an ordinary apply replaces an empty table
-    return Leftovers(deployment, states, tables, filled_names, successors, lookups)
+    return Leftovers(deployment, is_upgraded, states, tables, filled_names, successors, lookups)
 
 
 def _find_lookups(settings: Settings, catalog: Catalog, *, is_upgraded: bool) -> dict[str, Log]:

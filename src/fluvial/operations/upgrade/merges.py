@@ -94,13 +94,10 @@ class MergeFinder:
         conditions = conjuncts_of(call["filter"])
         required_values = []
         for value in map(strip_casts, arguments_of(call)):
-            is_guarded = (
-                value["class"] == "CASE"
-                and len(value["case_checks"]) == 1
-                and print_expression(value["else_expr"]) == "NULL"
-            )
-            conditions += conjuncts_of(value["case_checks"][0]["when_expr"]) if is_guarded else []
-            required_values.append(strip_casts(value["case_checks"][0]["then_expr"]) if is_guarded else value)
+            choices = arguments_of(value)
+            is_guarded = function_of(value) == "if" and print_expression(choices[2]) == "NULL"
+            conditions += conjuncts_of(choices[0]) if is_guarded else []
+            required_values.append(strip_casts(choices[1]) if is_guarded else value)
         argument = "".join(map(signature, required_values))
         required_values += [
             strip_casts(one["children"][0]) for one in conditions if one["type"] == "OPERATOR_IS_NOT_NULL"

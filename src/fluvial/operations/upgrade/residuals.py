@@ -1,6 +1,6 @@
 """Computes the carried rows of a view: what its pipeline's stored rows have beyond the baseline.
 
-The *baseline* is the result of the view's query over the remaining events that the pipeline has processed. In the SQL here,
+The baseline is the result of the view's query over the remaining events that the pipeline has processed. In the SQL here,
 ``old`` is a stored row, and ``base`` is its baseline, or null.
 """
 
@@ -26,7 +26,6 @@ from fluvial.stream_apps.plan.upgrade.carried_rows import (
 # The columns that `store_residuals` adds: whether the stored row was final, and whether it lacks events.
 IS_FINAL = "__is_final"
 LACKS_EVENTS = "__lacks_events"
-ORIGIN = "__partition, __offset"
 # Sums of doubles depend on the order of their terms.
 TOLERANCE = 1e-9
 
@@ -48,10 +47,7 @@ def store_residuals(
     result = quote_name(f"__residuals_{carry.view}")
     names = [name for name in types if name in (*carry.key, START, END, *carry.merges)]
     values = ", ".join(f"try_cast({quote_name(name)} AS {types[name]}) AS {quote_name(name)}" for name in names)
-    stored = (
-        f"(SELECT {values}, final AS {IS_FINAL}, source_partition AS __partition, source_offset AS __offset "
-        f"FROM {old.table} WHERE epoch_ms({START}) <= {until_ms:d})"
-    )
+    stored = f"(SELECT {values}, final AS {IS_FINAL} FROM {old.table} WHERE epoch_ms({START}) <= {until_ms:d})"
     baseline = f"SELECT {list_names(names)} FROM {quote_name(carry.view)}"
     matched = [*carry.identity]
     if carry.shape == "sessions":
@@ -68,7 +64,7 @@ def store_residuals(
     outputs = [_old(name) for name in names if name not in carry.merges]
     outputs += _list_residuals(carry, partial_columns or ())
     database.execute(
-        f"CREATE TEMP TABLE {result} AS SELECT {lacks} AS {LACKS_EVENTS}, {', '.join(outputs)}, {IS_FINAL}, {ORIGIN} "
+        f"CREATE TEMP TABLE {result} AS SELECT {lacks} AS {LACKS_EVENTS}, {', '.join(outputs)}, {IS_FINAL} "
         f"FROM {stored} AS old LEFT JOIN ({baseline}) AS base ON {pairs} WHERE {is_carried}"
     )
     return result

@@ -41,6 +41,7 @@ from fluvial.stream_apps.plan.upgrade.carried_rows import (
     merge_carried_rows,
 )
 from fluvial.stream_apps.plan.upgrade.conversion_record import Conversion, read_conversion
+from fluvial.stream_apps.plan.upgrade.covered_gaps import describe_covered_gaps
 from fluvial.stream_apps.plan.upgrade.lineage import find_clock_columns, list_read_columns, trace_columns
 from fluvial.stream_apps.plan.views.function_calls import define_functions
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -135,7 +136,6 @@ class Survey:
             sql="\n".join([earlier_sql or _HEADER, *self._statements]) if self._statements else earlier_sql,
             copy_topics=list(map(self.settings.kafka.topic, self._generated_names)),
             views=found.successors,
-            carried_views=self._carried_views,
             tables=sorted({*self._selects, *(name for view in readers for name in view.tables)}),
             generations=dict.fromkeys(sorted(owners), generation),
             checkpoint_topics=sorted(
@@ -148,7 +148,7 @@ class Survey:
 
     def _list_needs(self) -> Iterator[str]:
         for group in (self.settings.worker.group, self.settings.sink.group):
-            if self._admin.describe_group(group).members:
+            if not self.found.is_upgraded and self._admin.describe_group(group).members:
                 yield f"the end of all services in the group {group}: stop them"
         if self.settings.worker.pipelines:
             yield "all tables and views: leave out worker.pipelines"
@@ -184,18 +184,19 @@ class Survey:
         change = Change(
             view.name, "convert", 0, ("it is a pipeline",), ("replace its Cassandra table and its result topic",)
         )
-        if view.name not in self.found.filled_names:
+        if view.name not in self.found.tables:
             return change
         self.report(ProgressUpdate(view.name, "reading its rows"))
         old = load_old_rows(self.database, self.session, self.settings.cassandra.keyspace, self.found.tables[view.name])
-        [(generation,)] = self.database.execute(f"SELECT coalesce(max(generation), 0) FROM {old.table}").fetchall()
-        self._generation = max(self._generation, generation)
-        history = self._name_table(view.name, "history")
-        self._add_table(history, dict(old.types), old.primary_key, f"FROM {old.table}")
-        effects = (f"copy its {count_of(old.count, 'row')} with all columns into table {history}", *change.effects)
-        change = replace(
-            change, effects=effects, losses=(HarmlessLoss("its rows in Cassandra until they are written again"),)
-        )
+        if old.count:
+            [(generation,)] = self.database.execute(f"SELECT coalesce(max(generation), 0) FROM {old.table}").fetchall()
+            self._generation = max(self._generation, generation)
+            history = self._name_table(view.name, "history")
+            self._add_table(history, dict(old.types), old.primary_key, f"FROM {old.table}")
+            effects = (f"copy its {count_of(old.count, 'row')} with all columns into table {history}", *change.effects)
+            change = replace(
+                change, effects=effects, losses=(HarmlessLoss("its rows in Cassandra until they are written again"),)
+            )
         times = [events.lacking_until_ms for events in self._list_events(view) if events.lacking_until_ms is not None]
         times += [self.settings.clients.now_ms()] if self.found.has_lost_log(view.name) else []
         change = (
@@ -223,11 +224,13 @@ class Survey:
             partial_columns=partial_columns and partial_columns & carry.merges.keys(),
         )
         self._carried_views.append(view.name)
+        gaps = {one.table.name: one.missing_records for one in self._list_events(view) if one.missing_records}
+        self._statements.append(describe_covered_gaps(view.name, gaps))
         self._partial_columns[view.name] = set(partial_columns or ())
-        needs = () if self.accepts_incomplete or self._is_drained(view, carry, residuals) else (_DRAINING,)
+        needs = () if self.accepts_incomplete or self._is_drained(view, old, until_ms) else (_DRAINING,)
         change = replace(change, needs=needs)
         if not (count := self._count(f"FROM {residuals}")):
-            return _add(change, effects=["compute all rows again, because their events are left"])
+            return _add(change, effects=["compute all rows again"])
         self._store_carried_rows(view, carry, residuals)
         new_columns = [name for name in types if name not in old.types]
         self._partial_columns[view.name].update(new_columns)
@@ -319,9 +322,9 @@ class Survey:
         )
         joins_streams = sum(any(events.read_offsets) for events in self._list_events(view)) > 1
         if partial is None and (has_neighbours or joins_streams):
-            yield "what new events would have added together with the events that are gone, such as the step from the last reading"
+            yield "what new events would have added together with deleted ones, such as the step from the last reading"
 
-    def _is_drained(self, view: PlannedView, carry: Carry, residuals: str) -> bool:
+    def _is_drained(self, view: PlannedView, old: OldRows, until_ms: int) -> bool:
         """Return whether the stored rows have exactly the events before the workers' offsets.
 
         The end of a bounded run writes each open window, with the offset of the last record.
@@ -337,10 +340,11 @@ class Survey:
         ):
             return False  # the rows of a stored table do not show which of them have come since
         topics = {state.topic for state in self.found.states if state.name == view.name}
-        positions = self._progress.positions(workers, topics) if carry.shape != "latest" else []
+        positions = self._progress.positions(workers, topics) if START in old.primary_key else []
+        open_rows = f"FROM {old.table} WHERE NOT final AND epoch_ms({START}) <= {until_ms}"
         return not any(
             self._count(
-                f"FROM {residuals} WHERE NOT {IS_FINAL} AND __partition = {at.partition} AND __offset < {at.committed - _MARKER_OFFSETS}"
+                f"{open_rows} AND source_partition = {at.partition} AND source_offset < {at.committed - _MARKER_OFFSETS}"
             )
             for at in positions
         )

@@ -45,6 +45,7 @@ from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.stream_apps.checkpoints.registration import require_same_storage
 from fluvial.stream_apps.checkpoints.table_lists import select_listed
 from fluvial.stream_apps.plan import applied
+from fluvial.stream_apps.plan.upgrade.conversion_record import decode_conversion
 from fluvial.stream_apps.plan.views.versions import NEWEST_VERSION
 from fluvial.stream_apps.views.freshness.positions import decode_positions, decode_table_digest
 from fluvial.stream_apps.views.messages.bundles import route_bundles
@@ -134,6 +135,7 @@ READERS = [
     ("deployment record", lambda: decode_deployment(NEWER, 0)),
     ("deployment record", lambda: open_worker_records(Settings()).decode(NEWER)),
     ("text of the declarations", read_newer_declarations),
+    ("conversion of pipelines", lambda: decode_conversion(NEWER)),
     ("command lease", lambda: decode_lease(NEWER, "workers.lease")),
     ("erasure entry", lambda: erased_list(KafkaSettings()).decode(NEWER)),
     ("dead letter mark", lambda: parse_resolution(NEWER)),

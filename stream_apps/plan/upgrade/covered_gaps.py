@@ -1,0 +1,43 @@
+"""A table lacks the records that Kafka had deleted before the conversion. But a view with carried rows is complete."""
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+
+from fluvial.settings import Settings
+from fluvial.stream_apps.declare.sql.definitions import View
+from fluvial.stream_apps.plan.applied import read_applied
+from fluvial.stream_apps.plan.upgrade import GENERATED_FILE
+from fluvial.stream_apps.plan.views.planned import PlannedView
+
+_COMMENT = "-- covered gaps: "
+
+
+def describe_covered_gaps(view: str, missing_records: Mapping[str, int]) -> str:
+    """Return a line of the generated SQL, with the number of records that a view does without, by table."""
+    return _COMMENT + json.dumps({view: missing_records})
+
+
+def leave_out_covered_gaps(settings: Settings, view: PlannedView, lacks: Sequence[str]) -> list[str]:
+    """Return what a view really lacks. A gap that has grown since the conversion counts. Blocking; raises like `read_applied`."""
+    applied = read_applied(settings) if lacks else None
+    text = "".join(source.text for source in applied.sql if source.file == GENERATED_FILE) if applied else ""
+    lines = re.findall(rf"^{_COMMENT}(.*)$", text, re.MULTILINE)
+    covered: dict[str, dict[str, int]] = {name: gaps for line in lines for name, gaps in json.loads(line).items()}
+    if not covered:
+        return list(lacks)
+    from fluvial.stream_apps.plan.views.references import find_references  # loads DuckDB
+
+    upstream = {one.name.lower(): one for one in view.upstream}
+
+    def list_uncovered_tables(reader: View) -> set[str]:
+        names = {reference.name.lower() for reference in find_references(reader)}
+        indirect = (table for name in names & upstream.keys() for table in list_uncovered_tables(upstream[name]))
+        return names.union(indirect).difference(map(str.lower, covered.get(reader.name, ())))
+
+    uncovered = list_uncovered_tables(view.declared)
+    gaps = (gap for one in (view.declared, *view.upstream) for gap in covered.get(one.name, {}).items())
+    beginnings = tuple(
+        f"up to {count:,} records of {table} " for table, count in gaps if table.lower() not in uncovered
+    )
+    return [lack for lack in lacks if not lack.startswith(beginnings)]
