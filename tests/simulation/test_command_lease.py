@@ -14,7 +14,6 @@ from fluvial.errors import LeaseHeldError, LeaseLostError
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.settings import merge_settings
-from fluvial.stream_apps.plan.loading import try_user_code
 from fluvial.testing.loop import Process, current_process
 from fluvial.testing.simulation import WORKERS_GROUP
 from support.simulated import blocking
@@ -151,7 +150,7 @@ class OverlappingCommands(Resizes):
         assert plan_changes(self.settings, self.catalog).changes == ()
 
     def _list_replacements(self):
-        return super()._list_replacements() | {merge_settings: lambda *_: self.settings, try_user_code: lambda _: None}
+        return super()._list_replacements() | {merge_settings: lambda *_: self.settings}
 
 
 @pytest.mark.trial

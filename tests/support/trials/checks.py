@@ -87,7 +87,8 @@ def check_ledger(settings: Settings, catalog: Catalog, event_counts: Mapping[str
             lines.append(f"{where}: the last checkpoint covers {entry.covered} of {entry.end}")
     for view in catalog.views:
         for name in view.tables.keys() & event_counts.keys():
-            if (count := counted[view.name, catalog.tables[name].task_topic]) != event_counts[name]:
+            count = counted[view.name, catalog.tables[name].task_topic]
+            if count != event_counts[name]:
                 lines.append(f"I4: {view.name} has counted {count} of {event_counts[name]} events of {name}")
     return lines
 
