@@ -1,6 +1,6 @@
 """What workers do with each topic, for some of the tables and views of a `fluvial.stream_apps.plan.graph.Catalog`."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -51,11 +51,6 @@ class TopicPlan:
         return self.origin_topic != self.topic
 
     @property
-    def erasing_steps(self) -> list[str]:
-        """The names of the steps that remove erased rows at a mark in the log."""
-        return [step.name for step in self.steps if isinstance(step, TableStep | ViewStep)]
-
-    @property
     def output_topics(self) -> tuple[str, ...]:
         """The `Step.output_topics` of all its steps."""
         return tuple(topic for step in self.steps for topic in step.output_topics)
@@ -64,10 +59,6 @@ class TopicPlan:
     def upstream(self) -> str | None:
         """The first of `upstream_topics`; None for an event topic."""
         return self.upstream_topics[0] if self.upstream_topics else None
-
-    def upstream_partitions(self, counts: Mapping[str, int]) -> int:
-        """Return how many partitions write to it, from the partition counts of topics."""
-        return sum(counts[topic] for topic in self.upstream_topics)
 
     @property
     def dead_letter_topic(self) -> str:

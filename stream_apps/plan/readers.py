@@ -6,10 +6,10 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 
 def list_readers(catalog: Catalog, topic: str) -> list[str]:
-    """Return the owners of the steps that read a topic of any division. ``TOPIC.source`` stands for the copy ``TOPIC``."""
+    """Return the names of the steps that read a topic of any division. ``TOPIC.source`` stands for the copy ``TOPIC``."""
     origin = remove_division_number(topic.removesuffix(SOURCE_SUFFIX))
     plans = (plan for plan in catalog.plans().values() if remove_division_number(plan.origin_topic) == origin)
-    return list(dict.fromkeys(step.owner for plan in plans for step in plan.steps))
+    return list(dict.fromkeys(step.name for plan in plans for step in plan.steps))
 
 
 def list_waiting_readers(catalog: Catalog, topic: str) -> list[str]:

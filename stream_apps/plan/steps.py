@@ -26,11 +26,6 @@ class Step(ABC):
         """The name of its state in checkpoints. It is unique within the topic, and must not change between releases."""
 
     @property
-    def owner(self) -> str:
-        """The table or view whose rebuild replaces its state. The ledger counts its records under this name."""
-        return self.name
-
-    @property
     def source(self) -> str | None:
         """The name of an earlier step of the topic whose work it repeats, unless both are at the same offset."""
         return None

@@ -110,7 +110,9 @@ def test_doctor_reports_only_differences_from_the_declaration(deployed: Deployme
     # Other tests may have created shared topics with another number of partitions.
     problems = [a.what for a in findings if a.level in ("error", "warning") and a.area not in ("groups", "letters")]
     assert any("3 open dead letters" in a.what for a in findings)
-    assert [what for what in problems if "fluvial.alerts" not in what and "fluvial.dead-letters" not in what] == []
+    assert [what for what in problems if "fluvial.alerts" not in what and "fluvial.dead-letters" not in what] == [
+        f"table {name} has several partitions, but no router" for name in deployed.catalog.tables
+    ]
     assert {"kafka", "topics", "registry", "cassandra", "tables", "disk"} <= {
         a.area for a in findings if a.level == "ok"
     }

@@ -288,7 +288,7 @@ class MemoryWorker:
         for stage in self._stages.values():
             output = StageOutput()
             for branch in stage.branches:
-                if branch.step.owner in self._views:
+                if branch.step.name in self._views:
                     branch.head.flush(Flush(FlushReason.END_OF_RUN), output)
             self._append_output(stage, output)
             has_marked |= bool(output.marks)

@@ -136,7 +136,7 @@ class Routers(WorkerExtension):
         [operator] = state.stage.operators_of(TableOperator)
         table = plan.tables[0].table
         schema = self._context.factory.decoders[plan.topic].reader_schema
-        readers = [step.owner for step in plan.steps]
+        readers = [step.name for step in plan.steps]
         gaps = GapPolicy(self._accepted_gaps, hint=lambda _: GAP_HINT, readers=lambda _: readers)
         route = Route(self._settings, self._registry, table, schema, operator.table.history, gaps)
         router = Router(route, partial(self._publish, state))

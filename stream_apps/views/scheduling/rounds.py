@@ -51,7 +51,7 @@ class Round:
         unfinished = []
         slow_views = set()
         for stage in (state.stage for state in states if self.epochs):
-            slow_views |= {branch.step.owner for branch in stage.branches if branch.is_suspended or stage.is_backlog}
+            slow_views |= {branch.step.name for branch in stage.branches if branch.is_suspended or stage.is_backlog}
             for progress in list_progress([stage]):
                 epoch = self.epochs.get(progress.view.name, 0)
                 if progress.needs_mark or progress.left_out_epoch >= epoch:

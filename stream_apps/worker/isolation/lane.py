@@ -146,7 +146,7 @@ class Lane:
                     return
                 outcome = await self._read_and_compute(pool)
         except (TransportError, RegistryUnavailableError) as error:  # raised before the state changes
-            log.warning("view %s cannot catch up: %s; retrying", self.branches[0].step.owner, error)
+            log.warning("view %s cannot catch up: %s; retrying", self.branches[0].step.name, error)
             await self.rest(RETRY_SECONDS)
             return
         await self.rest()
@@ -193,7 +193,7 @@ class Lane:
             try:
                 batch = await read(self.state.tp, offset)
             except OffsetGoneError as error:
-                views = ",".join(branch.step.owner for branch in self.branches)
+                views = ",".join(branch.step.name for branch in self.branches)
                 hint = f"compute the rows again from the stored tables: `fluvial apply --rebuild {views}`"
                 return self._pause_all(FluvialError(error.message, hint=hint))
         return await self._compute_in_thread(batch, pool)
@@ -253,7 +253,7 @@ class Lane:
             return
         for old, new in zip(self.branches, outcome.branches, strict=True):
             if old.pause is not None and new.pause is None:
-                log.info("view %s has resumed in %s[%d]", new.step.owner, *self.state.tp)
+                log.info("view %s has resumed in %s[%d]", new.step.name, *self.state.tp)
         self._main_stage.replace_branches(self.branches, outcome.branches)
         self.branches = outcome.branches
         self._context.metrics.update(self._main_stage, outcome.output)

@@ -282,7 +282,7 @@ def _find_kind(partition: _Partition, branch: Branch) -> LaneKind:
 
 def _report_pauses(lane: Lane) -> float:
     """Log why the views of a lane are paused, and return the seconds until their retry."""
-    pauses = {branch.step.owner: branch.pause for branch in lane.branches if branch.pause is not None}
+    pauses = {branch.step.name: branch.pause for branch in lane.branches if branch.pause is not None}
     seconds = min((pause.retry_seconds for pause in pauses.values()), default=0.0)
     for view, pause in pauses.items():
         log.error("view %s is paused in %s[%d], and retries in %.0f s: %s", view, *lane.state.tp, seconds, pause.reason)

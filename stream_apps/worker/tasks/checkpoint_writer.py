@@ -137,10 +137,7 @@ class CheckpointWriter:
     async def tend_files(self) -> None:
         """Keep the files that the partitions need, also idle ones, and remove unused files."""
         states = {self.id_of(state.tp): state for state in self.context.list_states()}
-        has_files = (
-            any(state.stage.plan.erasing_steps for state in states.values()) or self.store.remover.has_candidates
-        )
-        if not has_files or not states or self.context.app.failure is not None:
+        if not states or self.context.app.failure is not None:
             return
         unlinked_states = [states[place] for place in await self.store.find_unlinked(states)]
         for state in unlinked_states:

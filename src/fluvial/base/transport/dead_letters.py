@@ -20,8 +20,8 @@ ROW_TOO_LARGE = "RowTooLarge"
 RECEIVE_STAGE = "receive"
 # The error of an event whose identity its table has with other values.
 CONFLICT = "Conflict"
-# Letters of earlier releases have another word before the names.
-_READERS = re.compile(r" \(\w+s: ([\w:, ]+)\); kept in \S+$")
+# This wording must not change: the message identifies a stored report, which a worker may repeat after an upgrade.
+_READERS = re.compile(r" \(pipelines: ([\w:, ]+)\); kept in \S+$")
 
 # A dead letter has the unchanged record and a description of the error.
 WRAPPED_BYTES = 2 << 20

@@ -82,7 +82,7 @@ def choose_first_division(settings: Settings, catalog: Catalog, deployment: Depl
         return deployment.division
     admin = KafkaAdmin.connect(settings.kafka)
     catalog = catalog.with_division(Division())
-    topics = _list_task_topics(catalog)
+    topics = set(catalog.plans())
     segments = settings.kafka.topic(f"{checkpoint_topic(settings.worker.group)}.segments")
     partitions = max(count_task_partitions(settings, catalog).values())
     tasks = settings.worker.parallelism or choose_default_tasks(partitions)
@@ -100,7 +100,7 @@ def count_task_partitions(settings: Settings, catalog: Catalog) -> dict[str, int
     With more than one, a deployment needs routers: nothing else makes all producers agree on the partition of a key.
     """
     catalog = catalog.with_division(Division())
-    topics = _list_task_topics(catalog)
+    topics = set(catalog.plans())
     specs = topic_specs(catalog, settings.kafka, settings.worker.group)
     declared_counts = {spec.name: spec.partitions for spec in specs if spec.name in topics}
     return declared_counts | KafkaAdmin.connect(settings.kafka).find_partition_counts(topics)
@@ -111,10 +111,6 @@ def find_free_number(admin: KafkaAdmin, catalog: Catalog, after: int) -> int:
 
     def is_free(number: int) -> bool:
         divided = catalog.with_division(Division(number, 1))
-        return not admin.find_partition_counts({*_list_task_topics(divided), divided.shuffle_topic})
+        return not admin.find_partition_counts({*set(divided.plans()), divided.shuffle_topic})
 
     return next(filter(is_free, count(after + 1)))
-
-
-def _list_task_topics(catalog: Catalog) -> set[str]:
-    return {topic for topic, plan in catalog.plans().items() if plan.erasing_steps}

@@ -153,7 +153,7 @@ class AuditReader:
                 ):
                     continue
                 if dead["stage"] not in (RECEIVE_STAGE, "process", "write"):
-                    for name in list_named_readers(dead["error_message"]) or [step.owner for step in plan.steps]:
+                    for name in list_named_readers(dead["error_message"]) or [step.name for step in plan.steps]:
                         offsets.offsets[name, dead["partition"]].add(dead["offset"])
         return offsets
 

@@ -146,7 +146,7 @@ class ResizePlanner:
 def list_absent_steps(settings: Settings, catalog: Catalog, deployed: Deployed) -> list[str]:
     """Return the tables and views that have a state, but that the settings do not select. A resize would lose it."""
     plans = catalog.plans(settings.worker.pipelines)
-    selected_names = {name for plan in plans.values() for name in plan.erasing_steps}
+    selected_names = {step.name for plan in plans.values() for step in plan.steps}
     stored_names = {name for one in deployed.manifests.values() for name in select_sql_components(one.values)}
     absent_names = (stored_names - selected_names) & deployed.states_by_owner.keys()
     return sorted(name.removeprefix(TABLE_PREFIX) for name in absent_names)
