@@ -123,6 +123,7 @@ def test_revenue_per_country_and_local_day_equals_sql(cluster_settings: Settings
         assert '"CustomerID": "guest"' in shown.partition("decoded: JSON")[2]
         assert "would fail again" in commands.run("dead-letters", "redrive", "lines.source", "--yes", code=1).err
         declaration.write_text(RETAIL % (source.name, ("guest",)))
+        commands.run("apply", "--keep-copies", "--yes")
         assert commands.run("dead-letters", "redrive", "lines.source", "--yes").out == "1 record sent again.\n"
         commands.run("run", "--until-caught-up")
         assert differences(lines) == []

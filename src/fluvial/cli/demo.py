@@ -29,9 +29,13 @@ EVENTS = 165_000
 FIRST_HOUR = "FROM building_hour WHERE hour = '2026-06-01 06:00' ORDER BY building"
 SENSOR_CQL = (
     "SELECT window_start, count, mean, max FROM fluvial.sensor_minute "
-    "WHERE sensor_id = 'sensor-0000' AND metric = 'temperature' AND day = '2026-06-01' AND window_start < '2026-06-01 06:05Z'"
+    "WHERE sensor_id = 'sensor-0000' AND metric = 'temperature' AND day = '2026-06-01' "
+    "AND window_start < '2026-06-01 06:05Z'"
 )
-HASHTAG_CQL = "SELECT window_start, count FROM fluvial.hashtag_minute WHERE network = 'town' AND hashtag = 'rain' AND day = '2026-06-01'"
+HASHTAG_CQL = (
+    "SELECT window_start, count FROM fluvial.hashtag_minute "
+    "WHERE network = 'town' AND hashtag = 'rain' AND day = '2026-06-01'"
+)
 # Author, time and text.
 POSTED = (
     ("ada", "06:00:05", "Here comes the #rain"),
