@@ -16,7 +16,6 @@ from fluvial.base.transport.partitioner import partition_for
 from fluvial.base.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.base.transport.transactions import TransactionalPublisher
 from fluvial.errors import PublishError
-from fluvial.producers.ticks import partition_tick
 from fluvial.settings import KafkaSettings
 from support.kafka_proxy import END_TXN, KafkaProxy, Request
 from support.messages import read_to_end
@@ -152,13 +151,13 @@ async def test_publishing_waits_for_capacity(kafka: KafkaSettings) -> None:
 
 
 @pytest.mark.parametrize("gapless", [False, True])
-async def test_tick_for_a_compacted_topic_names_compaction(kafka: KafkaSettings, gapless: bool) -> None:
+async def test_record_without_a_key_for_a_compacted_topic_names_compaction(kafka: KafkaSettings, gapless: bool) -> None:
     with fresh_topic(kafka, **{"cleanup.policy": "compact"}) as topic:
         async with Publisher(kafka, gapless=gapless) as publisher:
             with pytest.raises(
                 PublishError, match=f"a compacted topic rejects .* set cleanup.policy=delete on {topic}"
             ):
-                await (await publisher.publish_records(topic, [partition_tick(0, 1_000)]))
+                await (await publisher.publish_records(topic, [ProducerRecord(None, None, partition=0)]))
 
 
 @pytest.mark.parametrize("codec", CODECS)

@@ -15,7 +15,7 @@ from fluvial.cli.settings import check_local_cluster, settings_for
 from fluvial.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
-    from fluvial.deployment.monitoring.observations import PipelineView
+    from fluvial.deployment.monitoring.observations import DeploymentStatus
     from fluvial.operations.cluster import LocalCluster
     from fluvial.operations.doctor.advice import Advice
 
@@ -151,8 +151,7 @@ def status(
     from fluvial.cli.status_summary import UNLIMITED, format_summary
     from fluvial.cli.status_view import (
         SqlStatus,
-        pipeline_as_text,
-        repairs_of,
+        format_details,
         status_as_json,
         status_as_text,
     )
@@ -162,7 +161,7 @@ def status(
     from fluvial.settings import cluster_dir
 
     if watch:
-        _watch(interval, output, pipeline_as_text if everything else format_summary)
+        _watch(interval, output, format_details if everything else format_summary)
         return
     servers = LocalCluster(cluster_dir()).status()
     settings = settings_for({})
@@ -176,24 +175,24 @@ def status(
         typer.secho(verdict, fg="red" if overview.problems else "green", bold=True)
         typer.echo(rest)
         if everything:
-            details = status_as_text(servers, report, repairs_of(settings, report), SqlStatus.from_overview(overview))
+            details = status_as_text(servers, report, SqlStatus.from_overview(overview))
             typer.echo(f"\n{details}")
     else:
-        typer.echo(status_as_json(servers, report, repairs_of(settings, report), overview, running_command))
+        typer.echo(status_as_json(servers, report, overview, running_command))
     if not report.ok or not all(s.running for s in servers):
         hint = "`fluvial up` starts servers on this machine; `fluvial config` shows the configured addresses."
         typer.echo(f"\n{hint}", err=True)
         raise typer.Exit(1)
 
 
-def _watch(interval: float, output: str, as_text: "Callable[[PipelineView], str]") -> None:
+def _watch(interval: float, output: str, as_text: "Callable[[DeploymentStatus], str]") -> None:
     from fluvial.cli.status_view import watch
-    from fluvial.deployment.monitoring.pipeline import PipelineObserver
+    from fluvial.deployment.monitoring.observer import DeploymentObserver
     from fluvial.settings import load_settings
     from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     settings = load_settings()
-    look = PipelineObserver(settings, load_applied_catalog(settings))
+    look = DeploymentObserver(settings, load_applied_catalog(settings))
     try:
         watch(look, interval, output, as_text)
     finally:

@@ -34,7 +34,8 @@ from fluvial.serving.freshness import wait_for_views
 from fluvial.serving.sql import Database, Options
 from fluvial.settings import Settings, settings_from
 from fluvial.stream_apps.declare.declaration import Declaration
-from fluvial.stream_apps.declare.opaque import Lookup, Pipeline
+from fluvial.stream_apps.declare.pipelines.lookups import Lookup
+from fluvial.stream_apps.declare.pipelines.pipeline import Pipeline
 from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.plan.applied import read_applied
 from fluvial.stream_apps.plan.applied_loading import adopt_applied, is_applied, load_applied_catalog

@@ -184,7 +184,7 @@ def test_the_table_that_an_import_suggests_takes_the_file(changed, tmp_path, mon
     (tmp_path / "views.sql").write_text(re.search(r"(?s)CREATE.*?;", hint)[0] + view)
     monkeypatch.setenv("FLUVIAL_WORKER__DECLARATIONS", str(tmp_path / "views.sql"))
     monkeypatch.setenv("FLUVIAL_WORKER__SHIPPED", "false")
-    arguments = ["import", "sales", "a.csv", "--dry-run", "--complete"]
+    arguments = ["import", "sales", "a.csv", "--dry-run"]
     output = CliRunner().invoke(app, arguments, catch_exceptions=False).output
     assert "2 events, 0 lines rejected" in output
     assert changed in output
