@@ -23,7 +23,7 @@ sys.path.append(str(ROOT / "tests" / "bench"))
 
 from releases import other_release
 
-pytestmark = [pytest.mark.faults, pytest.mark.integration]
+pytestmark = [pytest.mark.faults, pytest.mark.integration, pytest.mark.trial]
 
 RELEASE_0_3 = "241407b9"
 # The last commits of versions 0.1 to 0.6.

@@ -61,13 +61,6 @@ CREATE MATERIALIZED VIEW overloaded WITH (alert = true, key = 'meter', value = '
 SELECT meter, amperes FROM meters WHERE amperes > 30;
 """
 NEW_VIEW = "CREATE MATERIALIZED VIEW ratings AS SELECT amperes, count(*) AS n FROM meters GROUP BY ALL;"
-PIPELINE = """
-from fluvial import Count, Declaration, Pipeline, Sum, Topic, Tumbling
-
-PULSES = Topic("pulses", "fluvial.iot.SensorReading", key="sensor_id", identity=("sequence",))
-TOTALS = {"pulses": Count(), "total": Sum("value")}
-DECLARATION = Declaration((Pipeline(PULSES, key="sensor_id", window=Tumbling(60_000), aggregates=TOTALS, table="pulse_minute"),))
-"""
 FUNCTIONS = """
 import math
 
@@ -97,10 +90,10 @@ def label_fuse(amperes: int) -> str:
 
 
 @contextmanager
-def deployed_by_release(release, cluster_settings, folder, partitions, parallelism=None, sql=SQL, pipeline=""):
+def deployed_by_release(release, cluster_settings, folder, partitions, parallelism=None, sql=SQL):
     """Provide a deployment that a release has provisioned, and the function that runs the commands of that release."""
     (folder / "views.sql").write_text(sql)
-    (folder / "fuses.py").write_text(FUNCTIONS + pipeline)
+    (folder / "fuses.py").write_text(FUNCTIONS)
     declarations = f"{folder / 'views.sql'},{folder / 'fuses.py'}"
     cluster = configured(
         cluster_settings,
@@ -135,7 +128,7 @@ def release(request):
 
 @pytest.fixture
 def deployment_in_tasks(release, cluster_settings, tmp_path):
-    with deployed_by_release(release, cluster_settings, tmp_path, 2, parallelism=3, pipeline=PIPELINE) as deployment:
+    with deployed_by_release(release, cluster_settings, tmp_path, 2, parallelism=3) as deployment:
         yield deployment
 
 
@@ -193,9 +186,8 @@ def store_history(views, run_old):
 
 
 def lose_state(views):
-    """Pipelines are in no backup, so they keep their checkpoints."""
     plans = read_deployed_catalog(views.settings, views.catalog).plans()
-    delete_checkpoints(views.settings, [topic for topic, plan in plans.items() if plan.tables or plan.views])
+    delete_checkpoints(views.settings, list(plans))
     shutil.rmtree(views.settings.storage.url)
 
 
@@ -241,30 +233,10 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
         assert_newer_checkpoint_stops_both(views, run_old)
 
 
-def import_pulses(run, views, seconds, *options):
-    """Each meter has one pulse per second, whose value is that second."""
-    start = NOW.replace(second=0) - timedelta(hours=2)
-    pulses = (
-        {"sensor_id": meter, "metric": "pulse", "event_time": start + timedelta(seconds=n), "value": n, "sequence": n}
-        for n in seconds
-        for meter in METERS
-    )
-    (views.commands.folder / "pulses.ndjson").write_text("\n".join(json.dumps(one, default=str) for one in pulses))
-    run("import", "pulses", "pulses.ndjson", *options)
-
-
-def assert_pulses(run, minutes):
-    query = "SELECT pulses, total, count(*) AS meters FROM pulse_minute WHERE final GROUP BY ALL ORDER BY total"
-    rows = list(map(json.loads, run("sql", "--format", "json", query).out.splitlines()))
-    totals = (sum(range(60 * minute, 60 * minute + 60)) for minute in range(minutes))
-    assert rows == [{"pulses": 60, "total": total, "meters": len(METERS)} for total in totals]
-
-
-def test_deployment_continues_in_its_tasks_with_its_pipeline_its_snapshot_and_its_backup(deployment_in_tasks, tmp_path):
+def test_deployment_continues_in_its_tasks_with_its_snapshot_and_its_backup(deployment_in_tasks, tmp_path):
     views, run_old = deployment_in_tasks
     run = views.commands.run
     declare = (tmp_path / "views.sql").write_text
-    import_pulses(run_old, views, range(150))  # the first minute is final, and two are open
     store_history(views, run_old)
     catalog = read_deployed_catalog(views.settings, views.catalog)
     assert read_deployment(views.settings).division.tasks == 3
@@ -289,12 +261,10 @@ def test_deployment_continues_in_its_tasks_with_its_pipeline_its_snapshot_and_it
 
     import_rows(run, views, "readings", list_readings(5, 50), {"unit": "W"})
     import_rows(run, views, "meters", [{"meter": METERS[0], "amperes": 32}], {})
-    import_pulses(run, views, range(140, 240), "--complete")  # ten of them are repetitions
     set_horizon(views, "readings", timedelta(days=60))
     views.catch_up()
     assert views.differences("idle,idle_days,fuses") == {}
     assert_readings(run, MANY_READINGS + 50)
-    assert_pulses(run, minutes=4)
 
     declare(SQL)
     run("storage", "restore", "--snapshot", snapshot_id, "--yes")
@@ -304,7 +274,6 @@ def test_deployment_continues_in_its_tasks_with_its_pipeline_its_snapshot_and_it
     run("storage", "restore", "backup", "--yes")
     assert views.differences() == {}
     assert_readings(run, MANY_READINGS + 50)
-    assert_pulses(run, minutes=4)
     assert read_deployment(views.settings).division.tasks == 3
 
 

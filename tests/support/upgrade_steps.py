@@ -22,9 +22,9 @@ def follow_upgrade_steps(commands: Commands, replace_services: Callable[[], obje
 
 
 def list_edits(plan: str) -> list[str]:
-    """Return the lines of a plan that change tables, views or pipelines. Upgrades configure topics and add routers."""
+    """Return the lines of a plan that change tables or views. Upgrades configure topics and add routers."""
     assert re.search(r"^(No changes|Unchanged):", plan, re.M), plan
-    return re.findall(r"^(?:restore|copy|alter|add|rebuild|finish|remove|resolve|skip) .*", plan, re.M)
+    return re.findall(r"^(?:convert|restore|copy|alter|add|rebuild|finish|remove|resolve|skip) .*", plan, re.M)
 
 
 def _read_steps(heading: str) -> list[list[list[str]]]:

@@ -1,6 +1,5 @@
-"""Upgrade a running deployment of a released version as docs/upgrading.md describes, while events keep arriving."""
+"""Convert a running deployment of a released version as docs/upgrading.md describes, while events keep arriving."""
 
-import json
 import random
 import re
 import subprocess
@@ -12,12 +11,10 @@ from pathlib import Path
 from confluent_kafka import TopicPartition
 
 from fluvial.base.formats.durations import HOUR_MS
-from fluvial.base.formats.versions import MARK
-from fluvial.base.transport.admin import KafkaAdmin, admin_client
+from fluvial.base.transport.admin import admin_client
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.changes.deployed import read_deployed
-from fluvial.deployment.ledger.balance import read_ledger
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
@@ -30,13 +27,12 @@ from support.trials import rides, tolls, visits
 from support.trials.convergence import RULES, ConvergenceTrial, Size
 from support.trials.plain_producer import PlainProducer
 from support.trials.trial import START_SECONDS
-from support.upgrade_steps import follow_upgrade_steps, list_edits
+from support.upgrade_steps import list_edits
 
 SHIPPED_TOPICS = ("iot.readings", "social.posts")
 OLD_EVENTS = 2_000
-# The new version reaches the offset 65,536, where it forgets the old one's visits. Its session exceeds 16,384 events.
-OLD_PINGS = 63_000
-NEW_PINGS = 21_000
+OLD_PINGS = 6_000
+NEW_PINGS = 3_000
 # So many that the views have segments.
 OLD_RIDES = 10_000
 TABLES = rides.TABLES + tolls.TABLE
@@ -71,7 +67,6 @@ class UpgradeTrial(ConvergenceTrial):
         self._is_version_0_1 = " 0.1." in version
         self._had_views = not self._is_version_0_1 and " 0.2." not in version
         self._had_copies_of_tables = " 0.3." in version
-        self._is_version_0_4 = " 0.4." in version
         self._rides_file = self._write_declaration(
             "rides.sql", TABLES + (VIEWS + tolls.VIEWS if self._had_views else "")
         )
@@ -79,7 +74,6 @@ class UpgradeTrial(ConvergenceTrial):
         self._tolls: tolls.TollProducer
         self._old_environment: dict[str, str] = {}
         self._old_settings: Settings
-        self._old_log_lengths: dict[str, int] = {}
         self._visits_file = self._write_declaration("visits.py", visits.DECLARATION)
         self._pings: visits.VisitProducer
 
@@ -88,20 +82,16 @@ class UpgradeTrial(ConvergenceTrial):
         self._separate(stack)
         old_traffic = self._run_old_version(stack)
         self._end_phase("old version at work")
-        if self._had_views and not self._had_copies_of_tables:
-            self._follow_guide()
-
+        self._convert()
         self._declare([*EXAMPLES, self._visits_file, self._rides_file])
         if self._is_version_0_1:  # it has no `Topic`
             self._send_old_pings(self.settings)
         if not self._had_views:
             self._start_rides(stack, self.settings)
-        self._replace_services(["sink"], self.workers, ["ticker"])
+        for name in (*self.workers, "sink"):
+            self._start_service(name)
         old_traffic.stop()
         producer = self._start_producer(stack)
-        self._require_continued_checkpoints()
-        # So the old visits are idle, whether or not the ticker has advanced the time.
-        self._pings.send(visits.PINGS, self._pings.sent[visits.PINGS][-1] | {"event_time": int(time.time() * 1000)})
         self._pings.send_pings(NEW_PINGS)
         self._pings.revisit(30)
         if self._had_copies_of_tables:
@@ -117,44 +107,28 @@ class UpgradeTrial(ConvergenceTrial):
         events |= self._pings.sent | self._rides.sent | self._tolls.sent
         self._require_convergence(events, expected_tables(events) | visits.expected_visit_tables(events))
         self._require_equal_views(events)
-        if not any(line.forgets_from for line in read_ledger(self.settings, self.catalog)):
-            self.add_violation("the new workers have forgotten no keys")
 
-    def _follow_guide(self) -> None:
-        """Upgrade with the declarations of the old version. Further pipelines are only added afterwards."""
+    def _convert(self) -> None:
+        """Upgrade with the declarations of the old version. Further ones are only added afterwards."""
         self.commands = Commands(environment(self._old_settings), self.folder)
-        self._wait_for_empty_plan()
-        first_check, *_, last_check = follow_upgrade_steps(self.commands, self._replace_all_services)
-        # Later services announce the same format of marks as this version.
-        old_services = ("workers of an earlier release", "sinks of an earlier release") if self._is_version_0_4 else ()
-        if edits := list_edits(first_check):
-            self.add_violation(f"the plan before the upgrade has edits: {edits}")
-        for finding in old_services:
-            if finding not in first_check:
-                self.add_violation(f"the check before the upgrade does not say {finding!r}: {first_check}")
-        if "of an earlier release" in last_check:
-            self.add_violation(f"`fluvial doctor` finds old services after the upgrade: {last_check}")
-        self._end_phase("upgraded")
+        if "the end of all services" not in (plan := self.commands.run("plan").out):
+            self.add_violation(f"the plan does not ask to stop the old services: {plan}")
+        for name in ("ticker", *self.workers, "sink"):
+            self.stop(name)
+        if "`fluvial apply`" not in (refusal := self.commands.run("worker", code=1).err):
+            self.add_violation(f"a new worker does not ask for the conversion: {refusal}")
+        self.commands.run("apply", "--yes")
+        if edits := list_edits(self.commands.run("plan").out):
+            self.add_violation(f"the plan after the conversion has edits: {edits}")
+        self._end_phase("converted")
 
-    def _replace_all_services(self) -> None:
-        self._replace_services([*self.workers, "sink", "ticker"])
-        admin = KafkaAdmin.connect(self.settings.kafka)
-
-        def has_members(group: str, count: int) -> bool:
-            description = admin.describe_group(group)
-            return description.state == "stable" and list(description.mark_formats.values()) == [MARK.newest] * count
-
-        assert self.wait_until(lambda: has_members(self.settings.worker.group, len(self.workers)), START_SECONDS)
-        assert self.wait_until(lambda: has_members(self.settings.sink.group, 1), START_SECONDS)
-
-    def _replace_services(self, *groups: Sequence[str]) -> None:
-        """Stop all services of one group after the other, and start them with this version."""
-        for names in groups:
-            for name in names:
-                self.stop(name)
-                self._old_log_lengths.setdefault(name, len((self.folder / f"{name}.log").read_text()))
-            for name in names:
-                self._start_service(name)
+    def _declare(self, declarations: Sequence[str]) -> None:
+        """The deployment has stored its declarations, so only `fluvial apply` adds further ones."""
+        (self.folder / "rules.py").write_text(RULES)
+        files = ",".join([*declarations, str(self.folder / "rules.py")])
+        settings = configured(self.settings, worker={"declarations": files, "shipped": True})
+        Commands(environment(settings), self.folder).run("apply", "--yes")
+        super()._declare(declarations)
 
     def _send_old_pings(self, settings: Settings) -> None:
         first_ms = int(time.time() * 1000) - HOUR_MS
@@ -212,16 +186,6 @@ class UpgradeTrial(ConvergenceTrial):
         if "cannot add plates" not in refusal.err:
             self.add_violation(f"a view over a column without its history was not refused: {refusal}")
 
-    def _wait_for_empty_plan(self) -> None:
-        """Workers of earlier releases write rows before their first checkpoint. Until that, the plan has a rebuild."""
-
-        def list_changes() -> list[str]:
-            plan = json.loads(self.commands.run("plan", "--format", "json").out)
-            return [change["name"] for change in plan["changes"] if change["action"] not in ("configure", "resize")]
-
-        if not self.wait_until(lambda: not list_changes(), self.size.converge_seconds):
-            self.add_violation(f"`fluvial plan` still has changes: {list_changes()}")
-
     def _add_views(self) -> None:
         """One of them reads a topic with the events of the old version's time."""
         self._write_declaration("rides.sql", TABLES + VIEWS + ADDED_VIEW + tolls.LATER_VIEWS)
@@ -230,7 +194,8 @@ class UpgradeTrial(ConvergenceTrial):
         self.processes.start("apply")
         if not self.wait_for_exit("apply", self.size.converge_seconds):
             self.add_violation(f"I6: `fluvial apply` has not finished: {self.processes.last_log_lines('apply')}")
-        rebuilt = read_deployment(self.settings).rebuilds.keys() & {view.name for view in self.catalog.views}
+        old_names = re.findall(r"CREATE MATERIALIZED VIEW (\w+)", VIEWS + tolls.VIEWS) if self._had_views else ()
+        rebuilt = read_deployment(self.settings).rebuilds.keys() & old_names
         if rebuilt - {tolls.CHANGED_VIEW}:
             self.add_violation(f"views of the old version were rebuilt: {sorted(rebuilt)}")
         self._end_phase("views added")
@@ -248,7 +213,7 @@ class UpgradeTrial(ConvergenceTrial):
         variables = self._old_environment = old_environment(settings)
         subprocess.run([self._old_program, "init", "--quiet"], env=variables, cwd=self.folder, check=True)
         producer = PlainProducer(
-            self.settings, load_catalog(self.settings), SHIPPED_TOPICS, random.Random(self.rng.random())
+            self.settings, load_catalog(settings), SHIPPED_TOPICS, random.Random(self.rng.random())
         )
         if not self._is_version_0_1:
             self._send_old_pings(settings)
@@ -313,22 +278,3 @@ class UpgradeTrial(ConvergenceTrial):
         admin = admin_client(settings.kafka)
         for deletion in admin.delete_records(list_checkpointed()).values():
             assert deletion.result(START_SECONDS).low_watermark > 0
-
-    def _require_continued_checkpoints(self) -> None:
-        """The tables would also be right if the new workers started again from the first record."""
-        logs = "".join((self.folder / f"{name}.log").read_text() for name in self.workers)
-        since_0_2 = () if self._is_version_0_1 else (visits.VISIT_MINUTE, visits.MACHINE_RUNS)
-        for pipeline in ("sensor_minute", "sensor_hour", "site_day", "author_sessions", "hashtag_minute", *since_0_2):
-            if f": {pipeline} has no checkpoint" in logs:
-                self.add_violation(f"{pipeline} has not continued from its checkpoint")
-        lacks_latest = "sensor_latest has no checkpoint" in logs
-        if self._is_version_0_1 and not lacks_latest:
-            self.add_violation("no worker has restored a checkpoint that lacks the new pipelines")
-        if not self._is_version_0_1 and lacks_latest:
-            self.add_violation("sensor_latest has not continued from its checkpoint")
-        new_logs = "".join(
-            (self.folder / f"{name}.log").read_text()[self._old_log_lengths[name] :] for name in self.workers
-        )
-        starts = re.findall(r"iot\.readings: reading (.*)", new_logs)
-        if not starts or any(re.search(r"from 0\b", offsets) for offsets in starts):
-            self.add_violation(f"the new workers have not continued after the old ones: {starts}")

@@ -211,7 +211,10 @@ class Survey:
         types = {column.name: column.type for column in view.columns}
         carry = self._describe_carry(view, old)
         if missing := [name for name in (*carry.identity, START) if name not in types]:
-            return _add(change, losses=[f"the rows whose events are gone, because the view has no column {missing[0]}"])
+            loss = (
+                f"the rows whose events are gone, and their open windows, because the view has no column {missing[0]}"
+            )
+            return _add(change, losses=[loss] if old.count else [])
         self.report(ProgressUpdate(view.name, "comparing its rows with the remaining events"))
         self._define(view)
         partial_columns = self._find_partial_columns(view)
@@ -227,8 +230,9 @@ class Survey:
         gaps = {one.table.name: one.missing_records for one in self._list_events(view) if one.missing_records}
         self._statements.append(describe_covered_gaps(view.name, gaps))
         self._partial_columns[view.name] = set(partial_columns or ())
-        needs = () if self.accepts_incomplete or self._is_drained(view, old, until_ms) else (_DRAINING,)
-        change = replace(change, needs=needs)
+        # After the upgrade, the former release cannot run any more, and the user has given up the open windows.
+        if not (self.accepts_incomplete or self.found.is_upgraded or self._is_drained(view, old, until_ms)):
+            change = replace(change, needs=(_DRAINING,))
         if not (count := self._count(f"FROM {residuals}")):
             return _add(change, effects=["compute all rows again"])
         self._store_carried_rows(view, carry, residuals)

@@ -92,13 +92,9 @@ def test_value_that_cannot_be_merged_exactly_is_kept(column):
 
 
 def test_filtered_mean_is_weighted_by_the_count_with_the_same_filter():
-    inner = (
-        "SELECT k, count(*) AS n, count(*) FILTER (ok AND v IS NOT NULL) AS good, avg(if(ok, v, NULL)) AS x FROM events"
-    )
-    assert (
-        find_merges(f"SELECT totals.k, n, good, x FROM ({inner} GROUP BY ALL) AS totals", {"x": "DOUBLE"})["x"].count
-        == "good"
-    )
+    totals = "count(*) AS n, count(*) FILTER (ok AND v IS NOT NULL) AS good, avg(if(ok, v, NULL)) AS x"
+    select = f"SELECT totals.k, n, good, x FROM (SELECT k, {totals} FROM events GROUP BY ALL) AS totals"
+    assert find_merges(select, {"x": "DOUBLE"})["x"].count == "good"
 
 
 @pytest.mark.parametrize(
