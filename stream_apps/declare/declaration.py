@@ -116,23 +116,6 @@ class Declaration(metaclass=CheckedArguments):
         """Whether it has parts that must become SQL before they are planned."""
         return bool(self.pipelines or self.alerts or self.lookups)
 
-    def is_same(self, given: Declaration, module: str) -> bool:
-        """Return whether a program has itself imported this declaration of a module.
-
-        Raises:
-            PipelineError: it has given another one with a pipeline of the same name.
-        """
-        # A file that is loaded twice has other objects for its functions and classes, so these are compared by their texts.
-        parts = ("pipelines", "alerts", "lookups", "topics", "schemas", "tables", "views", "macros")
-        texts = [re.sub(r" at 0x\w+", "", repr([getattr(one, part) for part in parts])) for one in (self, given)]
-        shared_names = {one.name for one in self.pipelines} & {one.name for one in given.pipelines}
-        if texts[0] != texts[1] and shared_names:
-            raise PipelineError(
-                f"two pipelines are named {min(shared_names)}: one in the given declaration, and one in {module}",
-                hint=f"give the DECLARATION of {module} unchanged, or remove that module from worker.declarations",
-            )
-        return texts[0] == texts[1] if shared_names else replace(self, functions=()) == replace(given, functions=())
-
     @classmethod
     def from_sql(cls, text: str, file: str = "<sql>", *, functions: Sequence[Function[..., Any]] = ()) -> "Declaration":
         """Return the tables, views and macros that a SQL text declares. Errors call the text ``file``.

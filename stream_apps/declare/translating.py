@@ -1,8 +1,11 @@
-"""What the planner must know of the declarations that Python has beside SQL: how to turn them into SQL."""
+"""What loading and planning need for declarations with pipelines: their translation into SQL, and two checks."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import fields, is_dataclass, replace
+from pathlib import Path
+from types import FunctionType
 
-from fluvial.errors import SettingsError
+from fluvial.errors import PipelineError, SettingsError
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.pipelines.joins import Join
 from fluvial.stream_apps.declare.pipelines.pipeline import Pipeline
@@ -19,6 +22,37 @@ def translate_declarations(declarations: Sequence[Declaration]) -> tuple[list[De
     from fluvial.stream_apps.declare.pipelines.translation.declarations import translate  # loads DuckDB and Arrow
 
     return translate(declarations)
+
+
+def is_same_declaration(loaded: Declaration, given: Declaration, module: str) -> bool:
+    """Return whether a program has itself imported the declaration of a module. Their lists of functions may differ.
+
+    Raises:
+        PipelineError: it has given another one with a pipeline of the same name.
+    """
+    loaded, given = (replace(declaration, functions=()) for declaration in (loaded, given))
+    shared_names = {one.name for one in loaded.pipelines} & {one.name for one in given.pipelines}
+    if shared_names and _describe(loaded) != _describe(given):
+        raise PipelineError(
+            f"two pipelines are named {min(shared_names)}: one in the given declaration, and one in {module}",
+            hint=f"give the DECLARATION of {module} unchanged, or remove that module from worker.declarations",
+        )
+    return bool(shared_names) or loaded == given
+
+
+def _describe(value: object) -> object:
+    """A file that is loaded twice has other objects for its functions and classes, so these count by their code and names."""
+    from fluvial.stream_apps.declare.function_descriptions import FunctionDescriber  # loads NumPy
+
+    if isinstance(value, FunctionType):
+        return FunctionDescriber().describe(value)
+    if is_dataclass(value):
+        return type(value).__name__, [_describe(getattr(value, field.name)) for field in fields(value) if field.compare]
+    if isinstance(value, Mapping):
+        return _describe(list(value.items()))
+    if isinstance(value, list | tuple):
+        return list(map(_describe, value))
+    return value.resolve() if isinstance(value, Path) else value
 
 
 def check_lookup_pseudonyms(declarations: Sequence[Declaration], pseudonyms: str) -> None:

@@ -19,7 +19,7 @@ from fluvial.stream_apps.declare.shipped import APPLICATIONS, load_shipped
 from fluvial.stream_apps.declare.sql.definitions import Location
 from fluvial.stream_apps.declare.sql.functions import list_functions
 from fluvial.stream_apps.declare.sql.problems import Problems, find_location
-from fluvial.stream_apps.declare.translating import check_lookup_pseudonyms
+from fluvial.stream_apps.declare.translating import check_lookup_pseudonyms, is_same_declaration
 from fluvial.stream_apps.plan.deployed_subjects import DeployedSubjects, HasSubject
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.shipped_need import choose_shipped
@@ -72,7 +72,7 @@ def read_files(settings: Settings, given: Sequence[Declaration] = (), names: Seq
     for name in names:
         with problems.collect():
             loaded = load_declaration(name)
-            if not any(loaded.is_same(other, name) for other in given):
+            if not any(is_same_declaration(loaded, other, name) for other in given):
                 declarations.append(loaded)
             elif loaded.functions:  # the given declaration need not list those of its file
                 declarations.append(Declaration(functions=loaded.functions))
