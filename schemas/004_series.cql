@@ -2,7 +2,7 @@
 -- Both times are the begin of an hour (of window starts). last_seen is written USING TIMESTAMP that grows with it,
 -- first_seen USING TIMESTAMP that falls with it: whatever order writes come in, the latest and the earliest win.
 -- Of a million series, a partition of the 16 of a table has 62,500 rows of 2 cells: 125,000 cells, about 6 MB.
--- `fluvial series --rebuild` fills it from the tables.
+-- Only earlier releases have written it: see 007_series_catalogue.cql.
 CREATE TABLE IF NOT EXISTS series (
     table_name text,
     shard int,

@@ -1,5 +1,5 @@
--- What the rows of each pipeline were computed from, so that services notice when Kafka or Cassandra has lost data.
--- Sinks replace one row per pipeline every 20 seconds. It has JSON with topic ids and offsets, a few kB, and no keys of events.
+-- What the rows of each view were computed from, so that services notice when Kafka or Cassandra has lost data.
+-- Sinks replace one row per view every 20 seconds. It has JSON with topic ids and offsets, a few kB, and no keys of events.
 CREATE TABLE IF NOT EXISTS store_marks (
     pipeline text,
     generation int,
