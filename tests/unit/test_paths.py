@@ -112,9 +112,7 @@ def test_command_rejects_url_and_creates_nothing(
         (URL, "without options and credentials"),
     ],
 )
-@pytest.mark.parametrize(
-    "arguments", [["archive", "iot.readings", "--to"], ["replay", "sensor_minute", "--from", "-1h", "--archive"]]
-)
+@pytest.mark.parametrize("arguments", [["archive", "iot.readings", "--to"], ["apply", "--archive"]])
 def test_archive_url_is_checked_before_anything_is_created(
     url: str,
     message: str,

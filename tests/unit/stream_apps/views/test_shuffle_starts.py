@@ -13,8 +13,7 @@ from fluvial.deployment.changes.deployed import Deployed
 from fluvial.errors import CheckpointError
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.bounds import Log
-from fluvial.stream_apps.plan.drafts import Workload
-from fluvial.stream_apps.plan.plans import plan_workload
+from fluvial.stream_apps.plan.plans import plan_topics
 from fluvial.stream_apps.views.deployment import shuffle_starts
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, settle_shuffle_starts
 from support.dataflows import plan
@@ -60,9 +59,7 @@ def kafka(monkeypatch):
 def start_worker(raised_by=0, worker_generation=0):
     deployment = DeploymentRecord(worker_generation, {"v": Rebuild("", raised_by)} if raised_by else {})
     counts = {TOPIC: shuffle_starts.KafkaAdmin.connect().shape.partitions}
-    [offset] = settle_shuffle_starts(Settings(), plan_workload(Workload(views=[plan(SELECT)])), counts, deployment)[
-        "v"
-    ][TOPIC]
+    [offset] = settle_shuffle_starts(Settings(), plan_topics([], [plan(SELECT)]), counts, deployment)["v"][TOPIC]
     return offset
 
 
