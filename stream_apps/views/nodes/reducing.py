@@ -88,11 +88,8 @@ class ReduceRunner(SummaryRunner):
         }
         for centre, spread in node.spreads.items():
             names = (centre, spread.deviations, spread.squares)
-            if (
-                results := fold_spread(
-                    node.partials[centre], list(map(extend, (spread.count, *names))), changes, groups
-                )
-            ) is None:
+            earlier = [extend(column) for column in (spread.count, *names)]
+            if (results := fold_spread(node.partials[centre], earlier, changes, groups)) is None:
                 return None
             columns |= zip(names, results, strict=True)
         for column, argument in self._sketches.items():

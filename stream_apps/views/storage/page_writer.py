@@ -17,6 +17,8 @@ BRIEF_PAGE_SCALE = 4
 SERIES_ROWS = 4
 # Series compress much better in long blocks.
 SERIES_BLOCK_SCALE = 4
+# With fewer rows in a block, beginning its pages takes longer than compressing their values.
+SHORT_BLOCK_ROWS = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,4 +47,9 @@ class PageWriter:
             return None
         if self.is_by_time and SERIES_ROWS * np.count_nonzero(starts_of(changes.keys[0])) <= changes.rows:
             return None if self.keeps_series_whole else SERIES_BLOCK_SCALE * block_rows
+        positions = changes.keys[1]
+        if self.is_by_time and block_rows < SHORT_BLOCK_ROWS and positions.min() < positions.max():
+            return (
+                SERIES_BLOCK_SCALE * block_rows
+            )  # most of these rows are of past windows, which only late events look up
         return block_rows

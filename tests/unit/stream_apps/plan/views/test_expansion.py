@@ -241,7 +241,7 @@ def test_explain_says_what_an_edit_rebuilds(tmp_path):
         "an edit rebuilds sums, sum_count",
     ]
     with pytest.raises(PipelineError, match="large is a saved query"):
-        plan_catalog(APPLICATION).select("sums, Large")
+        plan_catalog(APPLICATION).check_names("sums, Large")
 
 
 def test_error_in_a_macro_of_another_file_has_that_file_and_line():
