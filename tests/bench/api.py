@@ -1,4 +1,4 @@
-"""Benchmark of `fluvial api` while the pipeline is running: ``python tests/bench/api.py``, or ``make bench-api``.
+"""Benchmark of `fluvial api` while workers and sinks run: ``python tests/bench/api.py``, or ``make bench-api``.
 
 It starts its own cluster, writes six hours of data of fifty sensors to Cassandra, and lets `fluvial run` process live events.
 200 clients in two processes each have their own connection. First each client sends one request per second, which is the

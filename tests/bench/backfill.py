@@ -20,20 +20,23 @@ import sensor_tables
 import stored_bytes
 from backfill_inputs import BackfillInput, derive_inputs
 from bench import Bench, Result, without_bulk_load
-from deployments import Deployment, compile_kernels, new_deployment
+from deployments import Deployment, compile_kernels, sensor_deployment
 from expected_rows import WrongRowsError
 from releases import THIS_RELEASE
 
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.columns import doubles, longs
+from fluvial.base.formats.columnar.records import Column
 from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
-from fluvial.pipelines.replay.arrow_rows import as_columns
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.topics import READINGS
 
 WARM_UP_EVENTS_PER_SENSOR = 500
+# Peers read a topic into which no worker has written its marks.
+OF_PEERS = "-peers"
 SETTLING_SECONDS = "seconds to flush and compact afterwards"
 SETTLED_RATE = "events/s with flush and compaction"
 
@@ -44,9 +47,9 @@ def choose_input(bench: Bench, name: str = "plain") -> BackfillInput:
 
 
 @contextmanager
-def filled_deployment(bench: Bench, source: BackfillInput) -> Iterator[Deployment]:
-    """Yield a new deployment of the shipped pipelines whose topic of readings has the events of a backfill."""
-    with new_deployment(bench, source.name, kept_inputs={READINGS.name: source.events}) as deployment:
+def filled_deployment(bench: Bench, source: BackfillInput, suffix: str = "") -> Iterator[Deployment]:
+    """Yield a new deployment whose topic of readings has the events of a backfill. Each ``suffix`` has a topic of its own."""
+    with sensor_deployment(bench, source.name + suffix, kept_inputs={READINGS.name: source.events}) as deployment:
         compile_kernels(bench, deployment, "shipped")
         topic = deployment.settings.kafka.topic(READINGS.name)
         if not load.records_in(deployment.settings.kafka, topic):
@@ -72,6 +75,8 @@ def warm_up_servers(bench: Bench) -> None:
     source = BackfillInput(events, max(events // WARM_UP_EVENTS_PER_SENSOR, 1))
     with filled_deployment(bench, source) as deployment:
         deployment.run("run", "--until-caught-up")
+    with filled_deployment(bench, source, OF_PEERS) as deployment:
+        flink_jobs.create_sensor_tables(deployment.settings)
         _run_flink(bench, deployment, bench.sizes.flink_slots[-1])
         stored_bytes.flush_and_compact(bench, deployment.settings.cassandra.keyspace)
     bench.are_servers_warm = True
@@ -99,7 +104,8 @@ def measure_flink(bench: Bench) -> Result:
     warm_up_servers(bench)
     results = []
     for slots in bench.sizes.flink_slots:
-        with filled_deployment(bench, source) as deployment:
+        with filled_deployment(bench, source, OF_PEERS) as deployment:
+            flink_jobs.create_sensor_tables(deployment.settings)
             with bench.server_usage() as figures:
                 usage = _run_flink(bench, deployment, slots)
             figures |= _measure_settling(bench, deployment, source, usage)
@@ -114,7 +120,10 @@ def measure_clickhouse(bench: Bench) -> Result:
     source = choose_input(bench)
     python = environments.python("clickhouse", bench.echo)
     warm_up_servers(bench)
-    with filled_deployment(bench, source) as deployment, tempfile.TemporaryDirectory(dir=bench.build) as folder:
+    with (
+        filled_deployment(bench, source, OF_PEERS) as deployment,
+        tempfile.TemporaryDirectory(dir=bench.build) as folder,
+    ):
         program = [str(python), str(Path(__file__).with_name("measured_clickhouse.py")), folder]
         kafka = deployment.settings.kafka
         arguments = [
@@ -137,8 +146,16 @@ async def _fill(settings: Settings, topic: str, source: BackfillInput) -> None:
         encoder = Encoder(schema, registry.schema_id(f"{topic}-value", schema))
     async with Publisher(settings.kafka) as publisher:
         for readings in source.arrive():
-            values = encoder.encode(as_columns(readings, schema))
+            values = encoder.encode(
+                {name: _to_column(readings[name].combine_chunks()) for name in readings.schema.names}
+            )
             await publisher.publish(topic, spans_from_arrow(readings["sensor_id"]), values)
+
+
+def _to_column(values: pa.Array) -> Column:
+    if pa.types.is_string(values.type):
+        return spans_from_arrow(values)
+    return (doubles if pa.types.is_floating(values.type) else longs)(values.to_numpy())
 
 
 def _measure_run(bench: Bench, deployment: Deployment, source: BackfillInput) -> Result:
@@ -181,7 +198,7 @@ def _check_result(
     """Return the result of a run.
 
     Raises:
-        WrongRowsError: a table differs from SQL. For another release that is only noted: some count duplicates in site_day.
+        WrongRowsError: a table differs from SQL. For another release that is only noted.
     """
     problems = sensor_tables.compare_tables(tables, _load_expected(bench, source))
     if problems and bench.release == THIS_RELEASE:

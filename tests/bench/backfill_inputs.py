@@ -6,10 +6,10 @@ from datetime import datetime
 
 import numpy as np
 import pyarrow as pa
+from load import to_table
 
 from fluvial.base.formats.columnar.records import I64
 from fluvial.base.formats.durations import HOUR_MS
-from fluvial.pipelines.replay.arrow_rows import result_table
 from fluvial.producers.simulation import SimulationRequest, plan_simulation
 
 START = "2026-06-01T06:00:00Z"
@@ -44,7 +44,7 @@ class BackfillInput:
             disorder_seconds=self.disorder_seconds,
             duplicates=self.duplicates,
         )
-        return pa.concat_tables(result_table(arrivals.columns) for arrivals in plan_simulation(request, 0).arrivals())
+        return pa.concat_tables(to_table(arrivals.columns) for arrivals in plan_simulation(request, 0).arrivals())
 
     def arrive(self) -> Iterator[pa.Table]:
         """Yield the readings in the order of the log."""

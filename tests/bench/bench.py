@@ -13,7 +13,7 @@ import load
 from processes import CatchUp, Run, cpu_seconds, resident_mb, run, stolen_seconds
 from releases import ENVIRONMENT, THIS_RELEASE, Release
 from spans import Span
-from workloads import Input, catalog_of
+from workloads import Input
 
 from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.operations.cluster import ClusterSpec, LocalCluster, ServerStatus
@@ -21,8 +21,8 @@ from fluvial.settings import Settings
 
 WARM_UP_SHARE = 0.2
 KEEP_FILES_SECONDS = 3_600
-# Prefixes of topics that are deleted after each case; the input topics have other names and are kept.
-TEMPORARY_TOPICS = ("bench-", "fluvial.bench_")
+# Topics with this prefix are deleted after each case; the input topics have other names and are kept.
+TEMPORARY_PREFIX = "bench-"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,13 +88,12 @@ class Sizes:
     Attributes:
         events: the events in an input topic of the worker alone; long runs have a multiple.
         application_events: those of the backfill of ``buildings.sql`` with 2,000 devices.
-        backfill_events: those of the backfill of the shipped pipelines.
+        backfill_events: those of the backfill of the shipped sensor views.
         backfill_sensors: its sensors, with four series each.
         warm_up_events: the events of the backfill that warms the servers up; 0 for none.
         live_series: the series of live traffic.
         live_minutes: its duration.
         nexmark_events: the persons, auctions and bids of Nexmark.
-        join_events: the orders and payments of the stream join.
         json_orders: the records of the JSON topic.
         view_records: the events or rows of views on servers. Their other cases have multiples.
         social_likes: the history of the social feed. Its other cases have a tenth, and ten times as much.
@@ -115,7 +114,6 @@ class Sizes:
     live_series: int = 25_000
     live_minutes: int = 1
     nexmark_events: int = 5_000_000
-    join_events: int = 10_000_000
     json_orders: int = 5_000_000
     view_records: int = 10_000_000
     social_likes: int = 3_000_000
@@ -224,18 +222,15 @@ class Bench:
             self._run_only()
 
     def topic(self, source: Input) -> str:
-        """Return the name of an input topic; create it if necessary."""
+        """Return the name of an input topic for peers; create it if necessary."""
         events = self.events * source.length
-        name = (
-            f"bench.readings-{source.sensors}-{source.partitions}-{events}-{source.fault}-{source.form}-{source.fields}"
-        )
-        settings = load.with_partitions(self.kafka(), source.partitions)
+        name = f"bench.{source.name_events(events)}"
+        settings = self.kafka()
         if load.records_in(settings.kafka, name) != events:
             self.echo(f"filling {name}")
             load.delete_topics(settings.kafka, name)
-            catalog = catalog_of(name, "bench_unused", "tumbling" if source.fields == 1 else "four-fields")
-            load.provision(settings, catalog)
-            asyncio.run(load.fill(settings, catalog, name, events, source))
+            load.create_topic(settings.kafka, name, source.partitions)
+            asyncio.run(load.fill(settings, name, events, source))
         return name
 
     def catch_up(self, name: str, commands: Sequence[Sequence[str]], events: int | None = None) -> Run:
@@ -249,8 +244,7 @@ class Bench:
         try:
             return run(catch_up, self.log(name), ENVIRONMENT)
         finally:
-            for prefix in TEMPORARY_TOPICS:
-                load.delete_topics(self.kafka().kafka, prefix)
+            load.delete_topics(self.kafka().kafka, TEMPORARY_PREFIX)
 
     def log(self, name: str) -> Path:
         """Return the log file of a case's processes."""

@@ -1,5 +1,6 @@
 """The cases of the benchmark."""
 
+import asyncio
 import json
 import os
 import shutil
@@ -8,7 +9,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import application_backfill
 import application_rate
@@ -18,28 +18,26 @@ import clock
 import edits
 import environments
 import flink_jobs
-import joins
 import json_topics
 import jvm
 import live
 import load
-import lookup_versions
 import many_keys
 import nexmark
 import processes
-import replay
 import restores
 import views
 import visibility
 import worker_start
 from application_workloads import APPLICATIONS
 from bench import Bench, Result, result_of
+from deployments import compile_kernels, new_deployment
 from nexmark_results import FLINK_CASES, VIEW_CASES
 from releases import ENVIRONMENT, THIS_RELEASE
-from workloads import Input, catalog_of
+from workloads import Input
 
 from fluvial.base.formats.avro.schema import SCHEMA_DIR
-from fluvial.services.warm_up import compile_all
+from fluvial.stream_apps.declare.topics import READINGS
 
 HERE = Path(__file__).resolve().parent
 FEW_KEYS, MANY_KEYS, LONG_LOG = Input(), Input(sensors=100_000), Input(length=10)
@@ -75,21 +73,24 @@ class Case:
     prepare: Callable[[Bench], object] | None = None
 
 
-def worker(name: str, source: Input, bench: Bench, *, pipeline: str = "tumbling", members: int = 1) -> Result:
-    """Measure a group of fluvial's workers."""
-    topic = bench.topic(source)
-    compile_all(catalog_of(topic, "compiled", pipeline))  # a worker that compiles would seem to be stuck
-    table = f"bench_{name.replace('-', '_')}"
-    options = {"group": f"bench-{name}-{bench.stamp}", "checkpoint_seconds": source.checkpoint_seconds}
-    settings = load.with_partitions(bench.kafka(), source.partitions)
-    settings = settings.model_copy(update={"worker": settings.worker.model_copy(update=options)})
-    load.provision(settings, catalog_of(topic, table, pipeline))
-    if pipeline == "lookup":
-        lookup_versions.fill(settings, catalog_of(topic, table, pipeline))
-    share = str(source.partitions // members)
-    command = [*_script("worker"), settings.model_dump_json(), topic, table, pipeline, share]
-    run = bench.catch_up(name, [command] * members, bench.events * source.length)
-    return result_of(name, run, f"checkpoints every {source.checkpoint_seconds:g} s")
+def worker(source: Input, bench: Bench) -> Result:
+    """Measure a worker without a sink, from the assignment of its partitions until all rows of sensor_minute are in Kafka."""
+    events = bench.events * source.length
+    options = {"shipped": "iot", "pipelines": "sensor_minute", "checkpoint_seconds": source.checkpoint_seconds}
+    with new_deployment(
+        bench,
+        f"worker-{source.name_events(events)}",
+        kept_inputs={READINGS.name: events},
+        kafka={"topic_partitions": f"{READINGS.name}={source.partitions}"},
+        worker=options,
+    ) as deployment:
+        compile_kernels(bench, deployment, "shipped")
+        settings = deployment.settings
+        if not load.records_in(settings.kafka, topic := settings.kafka.topic(READINGS.name)):
+            asyncio.run(load.fill(settings, topic, events, source))
+        command = [*_script("views"), settings.model_dump_json()]
+        measurements = json.loads(processes.call(command, deployment.log, ENVIRONMENT))
+    return Result("", events, note=f"checkpoints every {source.checkpoint_seconds:g} s", **measurements)
 
 
 def raw_consume(bench: Bench) -> Result:
@@ -233,21 +234,6 @@ def gateway_baseline(bench: Bench) -> Result:
     return _measured_call(bench, "gateway-baseline", "gateway", "measure_baseline", bench.kafka().model_dump_json())
 
 
-def query(bench: Bench) -> Result:
-    """`fluvial.base.query` from one Cassandra node to Arrow, 17 columns."""
-    return _measured_call(bench, "query", "queries", "measure_query", bench.cassandra().model_dump_json())
-
-
-def query_numeric(bench: Bench) -> Result:
-    """The same rows, but only time and numeric aggregates."""
-    return _measured_call(bench, "query-numeric", "queries", "measure_numeric", bench.cassandra().model_dump_json())
-
-
-def query_driver(bench: Bench) -> Result:
-    """Rows of the Cassandra driver from the same node, converted to Arrow page by page."""
-    return _measured_call(bench, "query-driver", "queries", "measure_driver", bench.cassandra().model_dump_json())
-
-
 def _script(name: str) -> list[str]:
     return [sys.executable, str(HERE / f"measured_{name}.py")]
 
@@ -256,9 +242,8 @@ def _state(bench: Bench, name: str) -> str:
     return str(bench.build / "bench-state" / f"{name}-{bench.stamp}")
 
 
-def _worker_case(name: str, source: Input, group: str, runs: int = SHORT_RUNS, **options: Any) -> dict[str, Case]:
-    measure = partial(worker, name, source, **options)
-    return {name: Case(measure, group, runs, prepare=lambda bench: bench.topic(source))}
+def _worker_case(name: str, source: Input, group: str, runs: int = SHORT_RUNS) -> dict[str, Case]:
+    return {name: Case(partial(worker, source), group, runs)}
 
 
 def _flink_case(name: str, source: Input, group: str, backend: str = "hashmap") -> dict[str, Case]:
@@ -301,7 +286,7 @@ DELAYS: Mapping[str, Case] = {
     "application-live-5000": Case(partial(buildings.measure_live, 5_000), "application-live"),
     "one-view-live": Case(buildings.measure_one_view, "application-live"),
 }
-PIPELINES: Mapping[str, Case] = {
+SENSORS: Mapping[str, Case] = {
     **BACKFILLS,
     "live": Case(live.measure_fluvial, "live", has_releases=True),
     "flink-live": Case(live.measure_flink, "live"),
@@ -314,7 +299,6 @@ PIPELINES: Mapping[str, Case] = {
 PEERS: Mapping[str, Case] = {
     **_worker_case("worker-1k", FEW_KEYS, "1k"),
     **_flink_case("flink", FEW_KEYS, "1k"),
-    **_worker_case("worker-2-processes", FEW_KEYS, "1k", members=2),
     "faust": Case(stock_faust, "1k"),
     "quix": Case(quix_streams, "1k"),
     "bytewax": Case(bytewax, "1k"),
@@ -331,7 +315,6 @@ PARTS: Mapping[str, Case] = {
     "import-parquet": Case(import_parquet, "import"),
     "gateway-avro": Case(gateway_avro, "gateway", has_releases=True),
     "gateway-ndjson": Case(gateway_ndjson, "gateway", has_releases=True),
-    "replay": Case(replay.measure_replay, "replay", has_releases=True, prepare=partial(backfill.prepare, "plain")),
     "visibility": Case(visibility.measure_visibility, "visibility", has_releases=True),
     "gateway-typed": Case(gateway_typed, "gateway", has_releases=True),
     "gateway-mqtt": Case(gateway_mqtt, "gateway"),
@@ -339,9 +322,6 @@ PARTS: Mapping[str, Case] = {
     "sink": Case(sink, "sink"),
     "sink-live": Case(sink_live, "sink"),
     "sink-per-row": Case(sink_per_row, "sink"),
-    "query": Case(query, "query"),
-    "query-numeric": Case(query_numeric, "query"),
-    "query-driver": Case(query_driver, "query"),
 }
 
 # Each differs from worker-1k in one respect.
@@ -357,20 +337,12 @@ _INPUTS = {
 COSTS: dict[str, Case] = {"worker-1k": PEERS["worker-1k"]}
 for _name, _source in _INPUTS.items():
     COSTS |= _worker_case(_name, _source, "1k")
-for _name in ("hopping", "sessions", "top", "four-fields", "meters"):
-    COSTS |= _worker_case(
-        _name, Input(fields=4) if _name in ("four-fields", "meters") else FEW_KEYS, "1k", pipeline=_name
-    )
-# These differ from worker-1k and 1m-keys by a lookup of a million keys.
-COSTS |= _worker_case("lookup-1k", FEW_KEYS, "1k", pipeline="lookup")
-COSTS |= _worker_case("lookup-1m", _INPUTS["1m-keys"], "1k", pipeline="lookup")
 
 NEXMARK = {
     **{case: Case(partial(nexmark.measure_fluvial, query), query) for query, case in VIEW_CASES.items()},
     **{case: Case(partial(nexmark.measure_flink, query), query) for query, case in FLINK_CASES.items()},
 }
 
-JOINS = {"join": Case(joins.measure_fluvial, "join"), "flink-join": Case(joins.measure_flink, "join")}
 JSON_TOPICS = {
     "json-copier": Case(json_topics.measure_copier, "json-copier", prepare=json_topics.prepare),
     "json-orders": Case(json_topics.measure_fluvial, "json"),
@@ -382,7 +354,7 @@ VIEWS = {
     "clock-due": Case(clock.measure_due_rows, "views"),
     "clock-idle": Case(clock.measure_idle_epochs, "views"),
     "view-median": Case(views.measure_backfill, "views"),
-    "view-compiled": Case(views.measure_against_pipeline, "views"),
+    "view-compiled": Case(views.measure_compiled, "views"),
     "view-changing": Case(views.measure_changes, "views"),
     "view-live-minute": Case(partial(views.measure_live, "live-minute", 5_000, 25), "views"),
     "view-live-hour": Case(partial(views.measure_live, "live-hour", 5_000, 25), "views"),
@@ -414,13 +386,12 @@ SUITES: Mapping[str, Mapping[str, Case]] = {
     "headline": HEADLINE,
     "rate": RATES,
     "delays": DELAYS,
-    "pipelines": PIPELINES,
+    "sensors": SENSORS,
     "backfills": BACKFILLS,
     "peers": PEERS,
     "parts": PARTS,
     "costs": COSTS,
     "nexmark": NEXMARK,
-    "joins": JOINS,
     "json": JSON_TOPICS,
     "views": VIEWS,
     "slow-views": SLOW_VIEWS,

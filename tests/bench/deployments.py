@@ -9,10 +9,11 @@ from pathlib import Path
 import load
 import processes
 from bench import Bench, change_settings
-from releases import Release
+from releases import THIS_RELEASE, Release
 
 from fluvial.base.cassandra import connected
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.declare.shipped import APPLICATIONS
 
 DROP_SECONDS = 120
 
@@ -81,8 +82,20 @@ def _delete_topics(kafka: KafkaSettings, kept_inputs: Mapping[str, int]) -> None
     load.delete_topics(kafka, kafka.topic_prefix, except_for=complete_topics)
 
 
-def compile_kernels(bench: Bench, deployment: Deployment, pipelines: str) -> None:
-    """Compile the code of a deployment, so that no measured run does. ``pipelines`` names what it declares."""
-    if (deployment.release, pipelines) not in bench.compiled:
+def sensor_deployment(
+    bench: Bench, name: str, *, kept_inputs: Mapping[str, int] | None = None, **sections: dict[str, object]
+) -> AbstractContextManager[Deployment]:
+    """Like `new_deployment`, with only the shipped results of sensors."""
+    worker: dict[str, object] = {"shipped": "iot"}
+    if bench.release != THIS_RELEASE:
+        # Release 0.6 has no applications to choose from. Its results have other schemas, which the registry keeps.
+        worker = {"pipelines": ",".join(APPLICATIONS["iot"])}
+        name += "-other"
+    return new_deployment(bench, name, kept_inputs=kept_inputs, worker=worker, **sections)
+
+
+def compile_kernels(bench: Bench, deployment: Deployment, application: str) -> None:
+    """Compile the code of a deployment, so that no measured run does. ``application`` names what it declares."""
+    if (deployment.release, application) not in bench.compiled:
         deployment.run("compile")
-        bench.compiled.add((deployment.release, pipelines))
+        bench.compiled.add((deployment.release, application))

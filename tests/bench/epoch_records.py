@@ -121,7 +121,7 @@ class CountedTasks:
         assert not output.dead, output.dead[0].fields
         self._counts.changed_rows += sum(len(changes.rows) for changes in output.changes)
         internal = StageOutput(plain=output.plain, marks=output.marks)
-        for encoded in encode_output(internal, stage.plan, self._deployment.writers, self._tasks):
+        for encoded in encode_output(internal, stage.plan, self._deployment.writers):
             self._publish(encoded.topic, encoded.records)
 
     def _publish(self, topic: str, records: Iterable[ProducerRecord]) -> None:

@@ -9,7 +9,7 @@ from functools import cache
 
 import duckdb
 import flink_jobs
-import json_pipelines
+import json_orders
 import jvm
 import load
 import processes
@@ -17,7 +17,7 @@ import pyarrow as pa
 from bench import Bench, Result
 from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import WrongRowsError, describe_differences, query, read_table
-from json_pipelines import ORDERS, SOURCE
+from json_orders import ORDERS, SOURCE
 
 from fluvial.base.cassandra import connected
 from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
@@ -103,9 +103,7 @@ def measure_flink(bench: Bench) -> Result:
 @contextmanager
 def _deployment(bench: Bench) -> Iterator[Deployment]:
     prepare(bench)
-    with new_deployment(
-        bench, "json", worker={"declarations": json_pipelines.__file__, "shipped": False}
-    ) as deployment:
+    with new_deployment(bench, "json", worker={"declarations": json_orders.__file__, "shipped": False}) as deployment:
         yield deployment
 
 

@@ -1,22 +1,21 @@
-"""Live traffic: the time from the reading that closes a window until its final row is in Cassandra.
-
-Readings are sent in real time: see `live_traffic`. Their clock is behind by up to an hour, so that the first step can start
-at once, shortly after the beginning of an hour.
-"""
+"""Live traffic of sensors: the delays of ``sensor_latest`` and of final rows, and Cassandra's writes. See `live_traffic`."""
 
 import asyncio
 import gc
 import time
+from collections.abc import Awaitable, Callable
 from datetime import date, timedelta
+from functools import partial
 from typing import Any
 
 import flink_jobs
 import live_traffic as traffic
+import load
 import numpy as np
 import processes
 from backfill import warm_up_servers
 from bench import Bench, Result
-from deployments import Deployment, compile_kernels, new_deployment
+from deployments import Deployment, compile_kernels, sensor_deployment
 from live_traffic import CLOSING_SLOT, SLOT_MS, SLOTS_PER_STEP, Step, percentile
 from processes import MeasuredFailedError, Service
 
@@ -24,9 +23,10 @@ from fluvial.base.cassandra import connected
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import load_schema
 from fluvial.base.formats.columnar.records import I64, Spans
-from fluvial.base.formats.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.base.formats.durations import DAY_MS, MINUTE_MS
 from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
+from fluvial.stream_apps.declare.shipped import APPLICATIONS
 from fluvial.stream_apps.declare.topics import READINGS
 
 SAMPLED_SERIES = 300
@@ -36,13 +36,16 @@ POLL_SECONDS = 0.25
 ROW_POLL_SECONDS = 0.05
 ROW_POLL_SHARE = 0.15
 PATIENCE_SECONDS = 60.0
-RECOVERY_SECONDS = 40.0
-RECOVERY_POLL_SECONDS = 2.0
+# New series cause work only once, such as their rows in the catalogue. A step begins at least so long after them.
+RECOVERY_MS = 20_000
+# The slot whose readings are watched in sensor_latest.
+WATCHED_SLOT = 2
 MEDIAN = "median ms until a final row"
 P99 = "p99 ms until a final row"
+LATEST_MEDIAN = "median ms until sensor_latest"
+LATEST_P99 = "p99 ms until sensor_latest"
+WRITES = "writes in Cassandra"
 START_SECONDS = 180.0
-# A backlog is over when the system and Cassandra take less than this share of a core.
-IDLE_SHARE = 0.5
 # Series that only show that the system has started; enough for all partitions.
 PROBES = np.arange(64) * 4 + 36_000_000
 
@@ -50,7 +53,7 @@ PROBES = np.arange(64) * 4 + 36_000_000
 def measure_fluvial(bench: Bench) -> Result:
     """`fluvial run`."""
     warm_up_servers(bench)
-    with new_deployment(bench, "live") as deployment:
+    with sensor_deployment(bench, "live") as deployment:
         compile_kernels(bench, deployment, "shipped")
         with deployment.start("run") as service:
             return _measure(bench, deployment, service)
@@ -59,7 +62,8 @@ def measure_fluvial(bench: Bench) -> Result:
 def measure_flink(bench: Bench) -> Result:
     """Flink, with early rows and sensor_latest."""
     warm_up_servers(bench)
-    with new_deployment(bench, "live") as deployment:
+    with sensor_deployment(bench, "live") as deployment:
+        flink_jobs.create_sensor_tables(deployment.settings)
         command = flink_jobs.sensors_command(bench, deployment.settings, "live", bench.sizes.flink_slots[-1])
         with processes.serve(command, deployment.log) as service:
             return _measure(bench, deployment, service)
@@ -73,11 +77,14 @@ class SensorRows:
         self._minute = session.prepare(
             "SELECT final FROM sensor_minute WHERE sensor_id = ? AND metric = ? AND day = ? AND window_start = ?"
         )
-        self._latest = None
-        if "sensor_latest" in session.cluster.metadata.keyspaces[session.keyspace].tables:  # older releases lack it
-            self._latest = session.prepare(
-                "SELECT toUnixTimestamp(window_start) FROM sensor_latest WHERE sensor_id = ? AND metric = ?"
-            )
+        self._latest = session.prepare(
+            "SELECT toUnixTimestamp(window_start) FROM sensor_latest WHERE sensor_id = ? AND metric = ?"
+        )
+
+    def count_writes(self) -> int:
+        """Return how often the node has changed a partition of the keyspace."""
+        tables = self._session.execute("SELECT keyspace_name, count FROM system_views.local_write_latency")
+        return sum(count for keyspace, count in tables if keyspace == self._session.keyspace)
 
     async def is_final(self, series: int, start_ms: int) -> bool:
         """Return whether a minute of a series has its final row."""
@@ -86,8 +93,6 @@ class SensorRows:
 
     async def latest_ms(self, series: int) -> int:
         """Return the time of a series in sensor_latest; 0 if it has no row."""
-        if self._latest is None:
-            return 0
         return int(await self._first_value(self._latest, traffic.key_of(series)) or 0)
 
     async def _first_value(self, statement: Any, values: tuple[Any, ...]) -> Any:
@@ -112,12 +117,11 @@ class _Devices:
         self._topic, schema = deployment.settings.kafka.topic(READINGS.name), load_schema(READINGS.event)
         with Registry(deployment.settings.registry) as registry:
             self._encoder = Encoder(schema, registry.schema_id(f"{self._topic}-value", schema))
-        hour_ms = (time.time_ns() // 1_000_000 - 3 * MINUTE_MS) // HOUR_MS * HOUR_MS
-        self._step_start_ms = hour_ms + 2 * MINUTE_MS + traffic.STEP_OFFSET_MS
+        self._step_start_ms = 0
 
     async def wait_for_start(self) -> None:
         """Return when readings in all partitions have become rows."""
-        start_ms = self._step_start_ms - traffic.STEP_OFFSET_MS - 2 * MINUTE_MS
+        start_ms = (time.time_ns() // 1_000_000 // MINUTE_MS - 4) * MINUTE_MS
         for slot_start_ms in (start_ms, start_ms + 2 * MINUTE_MS):
             await self._send(PROBES, slot_start_ms)
         deadline = time.monotonic() + START_SECONDS
@@ -131,33 +135,43 @@ class _Devices:
     async def run_step(self, series: int) -> Step:
         """Send the readings of a minute, and wait for the rows of a sample."""
         sample = np.random.default_rng(series).choice(series, min(SAMPLED_SERIES, series), replace=False)
-        moments = list(zip(sample.tolist(), traffic.moments_ms(sample).tolist(), strict=True))
         by_moment = np.argsort(traffic.moments_ms(np.arange(series)), kind="stable")
-        started, cpu_before = time.monotonic(), self._service.cpu_seconds()
-        finals = asyncio.gather(*(self._wait_for_final_row(one, moment, started) for one, moment in moments))
-        latest = asyncio.gather(*(self._age_of_latest(one, moment, started) for one, moment in moments))
+        started = time.monotonic() + self._step_start_ms / 1000 - time.time()
+        cpu_before = self._service.cpu_seconds()
+        closed_ms = self._step_start_ms - traffic.STEP_OFFSET_MS - MINUTE_MS
+        watched_ms = self._step_start_ms + WATCHED_SLOT * SLOT_MS
+        finals = []
+        latest = []
+        for one, moment_ms in zip(sample.tolist(), traffic.moments_ms(sample).tolist(), strict=True):
+            finals.append(
+                self._wait(started + CLOSING_SLOT * SLOT_MS / 1000, partial(self._rows.is_final, one, closed_ms))
+            )
+            sent_at = started + (WATCHED_SLOT * SLOT_MS + _sent_ms(moment_ms)) / 1000
+            latest.append(self._wait(sent_at, partial(self._has_latest, one, watched_ms)))
+        watches = asyncio.gather(asyncio.gather(*finals), asyncio.gather(*latest))
         sender_delay = await self._send_step(by_moment, started)
         self._service.require_running()
         cpu_seconds = self._service.cpu_seconds() - cpu_before
-        step = Step(await finals, await latest, cpu_seconds, sender_delay)
         self._step_start_ms += MINUTE_MS
-        return step
+        return Step(*await watches, cpu_seconds, sender_delay)
 
     async def add_series(self, series: int) -> None:
-        """Give each series a reading in the window that the first step closes."""
+        """Give each series a reading in the window that the first step closes, and wait for the start of that step."""
+        earliest_ms = time.time_ns() // 1_000_000 + RECOVERY_MS
+        self._step_start_ms = earliest_ms + (traffic.STEP_OFFSET_MS - earliest_ms) % MINUTE_MS
         await self._send(np.arange(series), self._step_start_ms - 3 * SLOT_MS)
         await self._publisher.flush()
+        await asyncio.sleep(self._step_start_ms / 1000 - time.time())
 
     async def _send_step(self, by_moment: I64, started: float) -> float:
-        """Return by how many seconds the sending of a closing reading was delayed at most."""
+        """Return by how many seconds the sending of a reading was delayed at most."""
         delay = 0.0
         ends_ms = np.arange(SEND_EVERY_MS, SLOT_MS + 1, SEND_EVERY_MS)
         parts = np.split(by_moment, np.searchsorted(traffic.moments_ms(by_moment), ends_ms[:-1]))
         for slot in range(SLOTS_PER_STEP):
             for end_ms, series in zip(ends_ms.tolist(), parts, strict=True):
                 await _sleep_until(due := started + (slot * SLOT_MS + end_ms) / 1000)
-                if slot == CLOSING_SLOT:
-                    delay = max(delay, time.monotonic() - due)
+                delay = max(delay, time.monotonic() - due)
                 await self._send(series, self._step_start_ms + slot * SLOT_MS)
         await self._publisher.flush()
         return delay
@@ -169,23 +183,17 @@ class _Devices:
             assert isinstance(keys, Spans)
             await self._publisher.publish(self._topic, keys, self._encoder.encode(columns))
 
-    async def _wait_for_final_row(self, series: int, moment_ms: int, started: float) -> float:
-        """Return the seconds from the moment at which the closing reading is due to be sent, until the row was read."""
-        due = started + (CLOSING_SLOT * SLOT_MS + _sent_ms(moment_ms)) / 1000
-        window_start_ms = self._step_start_ms - traffic.STEP_OFFSET_MS - MINUTE_MS
-        await _sleep_until(due)
-        while (waited := time.monotonic() - due) < PATIENCE_SECONDS:
+    async def _wait(self, since: float, has_arrived: Callable[[], Awaitable[bool]]) -> float:
+        """Return the seconds from an instant until a row was read."""
+        await _sleep_until(since)
+        while (waited := time.monotonic() - since) < PATIENCE_SECONDS:
             await asyncio.sleep(max(ROW_POLL_SECONDS, ROW_POLL_SHARE * waited))
-            if await self._rows.is_final(series, window_start_ms):
-                return time.monotonic() - due
-        raise MeasuredFailedError(f"no final row after {PATIENCE_SECONDS:.0f} s; see {self._service.log}")
+            if await has_arrived():
+                return time.monotonic() - since
+        raise MeasuredFailedError(f"no row after {PATIENCE_SECONDS:.0f} s; see {self._service.log}")
 
-    async def _age_of_latest(self, series: int, moment_ms: int, started: float) -> float:
-        """Return for how long sensor_latest has been outdated, just before the reading that closes the window."""
-        asked_ms = CLOSING_SLOT * SLOT_MS + _sent_ms(moment_ms) - 1_000
-        await _sleep_until(started + asked_ms / 1000)
-        missing_ms = max(await self._rows.latest_ms(series) + SLOT_MS - self._step_start_ms, 0)
-        return max(asked_ms - missing_ms, 0) / 1000
+    async def _has_latest(self, series: int, time_ms: int) -> bool:
+        return await self._rows.latest_ms(series) >= time_ms
 
 
 def _sent_ms(moment_ms: int) -> int:
@@ -208,7 +216,8 @@ def _measure(bench: Bench, deployment: Deployment, service: Service) -> Result:
         MEDIAN: 1000 * percentile(final_seconds, 50),
         P99: 1000 * percentile(final_seconds, 99),
         "greatest delay of the sender in ms": 1000 * max(step.sender_delay for step in steps),
-        "p99 seconds that sensor_latest is outdated": percentile(latest_seconds, 99),
+        LATEST_MEDIAN: 1000 * percentile(latest_seconds, 50),
+        LATEST_P99: 1000 * percentile(latest_seconds, 99),
     }
     series = bench.sizes.live_series
     slots = len(steps) * SLOTS_PER_STEP
@@ -219,25 +228,22 @@ def _measure(bench: Bench, deployment: Deployment, service: Service) -> Result:
 async def _run_steps(
     bench: Bench, deployment: Deployment, service: Service, rows: SensorRows
 ) -> tuple[list[Step], dict[str, float]]:
-    """Return the steps, and what the servers have used during them."""
+    """Return the steps, and what the servers have used and written during them."""
     async with Publisher(deployment.settings.kafka) as publisher:
         devices = _Devices(deployment, service, publisher, rows)
         await devices.wait_for_start()
-        # New series cause work only once, such as their rows in the catalogue.
         await devices.add_series(bench.sizes.live_series)
-        await _wait_until_idle(bench, service)
         gc.freeze()  # a full collection in this process would delay the sender and the polls
+        before = await asyncio.to_thread(_count_output, deployment, rows)
         with bench.server_usage() as servers:
             steps = [await devices.run_step(bench.sizes.live_series) for _ in range(bench.sizes.live_minutes)]
-    return steps, servers
+    return steps, servers | {name: count - before[name] for name, count in _count_output(deployment, rows).items()}
 
 
-async def _wait_until_idle(bench: Bench, service: Service) -> None:
-    """Return when the system and Cassandra have worked off their backlog, or after a limit."""
-    deadline = time.monotonic() + RECOVERY_SECONDS
-    while time.monotonic() < deadline:
-        before = service.cpu_seconds()
-        with bench.server_usage() as servers:
-            await asyncio.sleep(RECOVERY_POLL_SECONDS)
-        if service.cpu_seconds() - before + servers["CPU seconds of Cassandra"] < IDLE_SHARE * RECOVERY_POLL_SECONDS:
-            return
+def _count_output(deployment: Deployment, rows: SensorRows) -> dict[str, int]:
+    kafka = deployment.settings.kafka
+    published = {
+        f"{name}: rows published": load.records_in(kafka, kafka.topic(f"fluvial.{name}"))
+        for name in APPLICATIONS["iot"]
+    }
+    return {WRITES: rows.count_writes(), **published}

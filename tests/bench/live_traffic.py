@@ -1,8 +1,8 @@
 """The readings of the live benchmark. Pure functions.
 
 Time is divided into slots of ten seconds, in each of which every series has one reading, always at the same moment. A step is six
-slots, and starts 20 seconds into a minute. Its fifth slot begins a minute: these readings close the
-window before the last one, because windows wait a minute for late events.
+slots, and starts 20 seconds into a minute. Its fifth slot begins a minute. From then on, the window before the last one can be
+final: by the clock, or in Flink and release 0.6, by the next reading of its series.
 """
 
 import math
@@ -28,10 +28,10 @@ class Step:
     """The outcome of a step.
 
     Attributes:
-        final_seconds: from the moment when a row could be final until it was, for each sampled series.
-        latest_seconds: how long the newest reading of each of them had waited for sensor_latest in the middle of the step.
+        final_seconds: from one minute after the end of a window until its row was final, for each sampled series.
+        latest_seconds: from sending a reading until sensor_latest had it, for each of them.
         cpu_seconds: of the measured system.
-        sender_delay: the greatest part of ``final_seconds`` that passed before a reading was sent.
+        sender_delay: the greatest delay with which a reading was sent.
     """
 
     final_seconds: Sequence[float]

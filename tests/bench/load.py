@@ -2,24 +2,28 @@
 
 import asyncio
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 
 import numpy as np
+import pyarrow as pa
 from confluent_kafka import KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 from workloads import Input
 
 from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.schema import load_schema
+from fluvial.base.formats.columnar.arrow_columns import column_to_arrow
 from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.base.formats.columnar.records import Column, Spans
 from fluvial.base.output.json_values import json_rows
+from fluvial.base.query.plain_rows import plain_table
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.provision.topics import ensure_topics, topic_specs
-from fluvial.pipelines.replay.arrow_rows import result_table
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.declare.topics import READINGS
 from fluvial.stream_apps.plan.graph import Catalog
 
 SEED = 1
@@ -31,11 +35,6 @@ SITES = 50
 METRICS = ("temperature", "humidity", "pressure", "power")
 TIMEOUT_SECONDS = 30.0
 RETRY_SECONDS = 0.5
-
-
-def with_partitions(settings: Settings, partitions: int) -> Settings:
-    """Return settings whose new topics have this many partitions."""
-    return settings.model_copy(update={"kafka": settings.kafka.model_copy(update={"partitions": partitions})})
 
 
 def provision(settings: Settings, catalog: Catalog) -> None:
@@ -101,7 +100,7 @@ def readings(rng: np.random.Generator, first: int, n: int, source: Input) -> dic
         repeated = np.arange(9, n, 10)
         for column in (sensor, number, time, value):  # of about five seconds ago
             column[repeated] = column[np.maximum(repeated - 5 * sensors - 1, 0)]
-    columns: dict[str, Column] = {
+    return {
         "sensor_id": names("sensor-%06d", sensors).take(sensor),
         "site": names("site-%d", SITES).take(sensor % SITES),
         "metric": spans_from_strings(METRICS).take(sensor % len(METRICS)),
@@ -110,19 +109,13 @@ def readings(rng: np.random.Generator, first: int, n: int, source: Input) -> dic
         "unit": repeat_text("C", n),
         "sequence": longs(number),
     }
-    if source.fields == 4:
-        columns |= {
-            "humidity": doubles(100 * rng.random(n), valid=rng.random(n) < 0.9),
-            "power": doubles(3_000 * rng.random(n)),
-            "total": doubles((time - BEGIN_MS) / 10),
-        }
-    return columns
 
 
-async def fill(settings: Settings, catalog: Catalog, topic: str, events: int, source: Input) -> None:
-    """Publish ``events`` readings to a topic that `provision` has created."""
-    schema = catalog.schema_of(topic)
+async def fill(settings: Settings, topic: str, events: int, source: Input) -> None:
+    """Publish ``events`` readings to an existing topic."""
+    schema = load_schema(READINGS.event)
     with Registry(settings.registry) as registry:
+        registry.register(f"{topic}-value", dict(schema))
         encoder = Encoder(schema, registry.schema_id(f"{topic}-value", schema))
     rng = np.random.default_rng(SEED)
     async with Publisher(settings.kafka) as publisher:
@@ -133,8 +126,13 @@ async def fill(settings: Settings, catalog: Catalog, topic: str, events: int, so
         await publisher.flush()
 
 
+def to_table(columns: Mapping[str, Column]) -> pa.Table:
+    """Return columns in Arrow, with times as epoch ms."""
+    return plain_table(pa.table({name: column_to_arrow(column) for name, column in columns.items()}))
+
+
 def _json(columns: dict[str, Column]) -> Spans:
-    [batch] = result_table(columns).to_batches()
+    [batch] = to_table(columns).to_batches()
     return spans_from_strings(json_rows(batch).to_pylist())
 
 

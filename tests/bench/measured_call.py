@@ -11,7 +11,7 @@ from processes import peak_mb
 from fluvial.settings import Settings
 
 # The section of the settings that the functions of a module need.
-SECTIONS = {"queries": "cassandra", "sink": "cassandra"}
+SECTIONS = {"sink": "cassandra"}
 
 
 def main(module: str, function: str, settings: str, *arguments: str) -> None:

@@ -71,6 +71,7 @@ TABLES: Sequence[tuple[Mapping[str, str], Columns]] = (
         {
             "backfill": "**fluvial**",
             "backfill-cql": "fluvial without `cassandra.bulk_load`",
+            "backfill@other": "the other release",
             "flink-backfill": "Flink 2.3",
             "clickhouse-backfill": "ClickHouse 25.8, into its own tables",
             "backfill-disorder": "fluvial, twice the disorder and duplicates",
@@ -86,8 +87,16 @@ TABLES: Sequence[tuple[Mapping[str, str], Columns]] = (
         },
     ),
     (
-        {"live": "**fluvial**", "flink-live": "Flink 2.3"},
-        {"median, ms": _figure(live.MEDIAN), "99th percentile, ms": _figure(live.P99), **CPU, **MEMORY},
+        {"live": "**fluvial**", "live@other": "the other release", "flink-live": "Flink 2.3"},
+        {
+            "final row: median, ms": _figure(live.MEDIAN),
+            "99th percentile": _figure(live.P99),
+            "sensor_latest: median, ms": _figure(live.LATEST_MEDIAN),
+            "its 99th percentile": _figure(live.LATEST_P99),
+            live.WRITES: _figure(live.WRITES),
+            **CPU,
+            **MEMORY,
+        },
     ),
     (
         {"start": "`fluvial worker`"},

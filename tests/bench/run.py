@@ -1,8 +1,8 @@
 """Benchmark of fluvial and comparable systems on this machine: ``python tests/bench/run.py``, or ``make bench``.
 
 Wall time, CPU time and peak memory are measured from outside, in the same way for all. Backfills count from the start of the
-process to its end. For a worker alone and its peers, the first fifth of the events is the warm-up: process start, group join,
-JIT compilers of the JVM, loading of compiled kernels.
+process to its end. For the peers of a worker alone, the first fifth of the events is the warm-up: process start, group join,
+JIT compilers of the JVM.
 """
 
 import argparse
@@ -31,7 +31,6 @@ QUICK = Sizes(
     backfill_sensors=1_000,
     warm_up_events=0,
     nexmark_events=100_000,
-    join_events=1_000_000,
     json_orders=1_000_000,
     view_records=1_000_000,
     social_likes=100_000,
@@ -133,7 +132,7 @@ def _options() -> argparse.Namespace:
         "--events", type=_positive, help=f"events for the worker alone ({usual.events:,}); long runs have 4 or 10 times"
     )
     add("--application-events", type=_positive, help=f"readings of 2,000 devices ({usual.application_events:,})")
-    add("--backfill-events", type=_positive, help=f"events of the pipelines' backfill ({usual.backfill_events:,})")
+    add("--backfill-events", type=_positive, help=f"events of the sensors' backfill ({usual.backfill_events:,})")
     add("--backfill-sensors", type=_positive, help=f"its sensors, of four series each ({usual.backfill_sensors:,})")
     add(
         "--warm-up-events",
@@ -143,7 +142,6 @@ def _options() -> argparse.Namespace:
     add("--live-series", type=_positive, help=f"series of live traffic ({usual.live_series:,})")
     add("--live-minutes", type=_positive, help=f"its duration ({usual.live_minutes})")
     add("--nexmark-events", type=_positive, help=f"persons, auctions and bids of Nexmark ({usual.nexmark_events:,})")
-    add("--join-events", type=_positive, help=f"orders and payments of the stream join ({usual.join_events:,})")
     add("--json-orders", type=_positive, help=f"records of the JSON topic ({usual.json_orders:,})")
     add(
         "--view-records",

@@ -1,4 +1,7 @@
-"""What the shipped tables of sensors must contain after a backfill, as SQL over the readings."""
+"""What the shipped tables of sensors must contain after a backfill, as SQL over the readings.
+
+``final`` is left out: views set it by the clock, and Flink and release 0.6 by the readings.
+"""
 
 from collections.abc import Mapping
 
@@ -13,7 +16,7 @@ from fluvial.settings import CassandraSettings
 KEY = ("sensor_id", "metric", "window_start")
 _DISTINCT = """
     CREATE TABLE distinct_readings AS
-    FROM (SELECT *, count(*) AS copies FROM readings GROUP BY ALL)
+    FROM (SELECT DISTINCT * FROM readings)
     JOIN (SELECT sensor_id, metric, max(event_time) AS newest FROM readings GROUP BY ALL) USING (sensor_id, metric)"""
 # A quantile is the value whose rank, counted from 0, is the integer part of q · (n − 1).
 _QUANTILES = "".join(
@@ -26,8 +29,7 @@ def _select_windows(key: str, size_ms: int, quantiles: str = "") -> str:
     return f"""
         SELECT {key}, event_time // {size_ms} * {size_ms} AS window_start, window_start + {size_ms} AS window_end,
             count(*) AS count, sum(value) AS sum, avg(value) AS mean, min(value) AS min, max(value) AS max,
-            arg_min(value, event_time) AS first, arg_max(value, event_time) AS last, stddev_pop(value) AS stddev,
-            sum(copies - 1)::BIGINT AS duplicates, window_end + {MINUTE_MS} <= max(newest) AS final {quantiles}
+            arg_min(value, event_time) AS first, arg_max(value, event_time) AS last, stddev_pop(value) AS stddev {quantiles}
         FROM distinct_readings GROUP BY {key}, window_start"""
 
 
@@ -50,7 +52,7 @@ def compute_tables(readings: pa.Table) -> dict[str, pa.Table]:
 
 
 def read_tables(cassandra: CassandraSettings) -> dict[str, pa.Table]:
-    """Return Cassandra's rows of each table that exists. Older releases have no sensor_latest."""
+    """Return Cassandra's rows of each table that exists."""
     with connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
         existing_tables = session.cluster.metadata.keyspaces[cassandra.keyspace].tables
         return {name: read_table(session, name) for name in STATEMENTS if name in existing_tables}

@@ -138,6 +138,10 @@ TARGETS = (
     _at_most("social-edits", edits.ERASURE_RATIO, 2),
     _at_most("social-edits", edits.AUDIT_RATIO, 1),
     _at_most("social", many_keys.STORAGE_RATIO, 4),
+    _grows_at_most("backfill", "backfill@other", "CPU seconds", 1.2),
+    _grows_at_most("live", "live@other", live.MEDIAN, 1),
+    _grows_at_most("live", "live@other", live.LATEST_MEDIAN, 1),
+    _grows_at_most("live", "live@other", live.WRITES, 1),
     _faster("backfill", "flink-backfill", 2),
     _faster("backfill", "clickhouse-backfill", 1.2),
     _faster("backfill-disorder", "backfill", 0.8),
@@ -169,8 +173,6 @@ TARGETS = (
     Target("Nexmark ÷ Flink, memory, worst query", ALL_CASES, lambda results: max(compare_memory(results)), at_most=1),
     *(_faster(worker, flink, 2.5) for worker, flink in _WORKERS.items()),
     *(_cheaper(worker, flink, 3) for worker, flink in _WORKERS.items()),
-    _faster("lookup-1k", "worker-1k", 0.7),
-    _faster("lookup-1m", "1m-keys", 0.7),
 )
 
 

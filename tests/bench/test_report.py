@@ -2,6 +2,7 @@ import report
 from bench import Result, median_result
 from cases import CASES
 from page_tables import format_tables
+from releases import OTHER
 from spans import Span
 from targets import TARGETS, check_targets
 
@@ -80,7 +81,7 @@ def test_an_application_is_compared_with_flink_in_kafka_and_with_duckdb_in_cassa
 
 
 def test_targets_name_existing_cases() -> None:
-    assert {case for target in TARGETS for case in target.needs} <= set(CASES)
+    assert {case.removesuffix(OTHER) for target in TARGETS for case in target.needs} <= set(CASES)
 
 
 def test_both_of_two_runs_count() -> None:

@@ -22,11 +22,11 @@ def test_compared_cases_and_releases_take_turns() -> None:
 
 
 def test_slow_cases_leave_the_later_rounds_out() -> None:
-    assert turns(["worker-1k", "faust", "meters"]) == ["worker-1k", "faust", "meters", *["worker-1k", "meters"] * 2]
+    assert turns(["worker-1k", "faust", "late"]) == ["worker-1k", "faust", "late", *["worker-1k", "late"] * 2]
 
 
 def test_a_release_gets_only_the_settings_of_the_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("FLUVIAL_WORKER__REPAIR", "false")
+    monkeypatch.setenv("FLUVIAL_WORKER__SHIPPED", "false")
 
     environment = THIS_RELEASE.environment(Settings.model_validate({"cassandra": {"port": 1}}))
 

@@ -54,7 +54,6 @@ class ViewStages(ABC):
                 self._deployment.decoder(topic),
                 limit=DeadLetterLimit(ratio=0.5, run=1),
                 max_ahead_ms=0,
-                upstream_partitions=plan.upstream_partitions(self._partitions),
                 partitions=self._partitions,
             )
             for topic, plan in self._deployment.plans.items()
@@ -95,7 +94,7 @@ class ViewStages(ABC):
         self._publish(stage, stage.process(records), started)
 
     def _publish(self, stage: PartitionStage, output: StageOutput, started: float) -> None:
-        parts = encode_output(output, stage.plan, self._deployment.writers, self._partitions)
+        parts = encode_output(output, stage.plan, self._deployment.writers)
         self.cpu_seconds += time.thread_time() - started
         for changes in output.changes:
             self.note_changes(changes.view, changes.rows)

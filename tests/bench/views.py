@@ -12,19 +12,15 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-import load
 import processes
 import pyarrow as pa
-import view_pipeline
 from bench import Bench, Result
 from deployments import Deployment, compile_kernels, new_deployment
 from live_traffic import percentile
 from releases import ENVIRONMENT
-from spans import Span
-from view_workloads import START_MS, TABLES, WORKLOADS, Log, require_equal, sum_hashes
+from view_workloads import START_MS, WORKLOADS, Log, require_equal, sum_hashes
 
 from fluvial.base.cassandra import connected
-from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.library.events import encode_table_rows
@@ -36,9 +32,6 @@ LIVE_SECONDS = 15
 PUBLISH_MS = 230
 POLL_SECONDS = 0.05
 PATIENCE_SECONDS = 300
-TURNS = 2
-# A run in the worker would end before its first checkpoint otherwise, and a view uploads its events there.
-CHECKPOINT_SECONDS = 1.0
 
 
 class _View:
@@ -78,30 +71,6 @@ class _View:
         """Publish records, and process them in a new process, which has no disk cache."""
         self.fill(count)
         return self.deployment.run("run", "--until-caught-up")
-
-    def start_over(self, declarations: str) -> Deployment:
-        """Return a deployment of some files with a new group of workers, which has not read the log yet."""
-        settings = self.deployment.settings
-        worker = settings.worker.model_copy(
-            update={
-                "group": settings.kafka.id(f"worker-{time.time_ns()}"),
-                "declarations": declarations,
-                "checkpoint_seconds": CHECKPOINT_SECONDS,
-            }
-        )
-        deployment = replace(self.deployment, settings=settings.model_copy(update={"worker": worker}))
-        deployment.run("init")
-        return deployment
-
-    def run_worker(self, declarations: str) -> processes.Run:
-        """Measure a worker over the log, including the mark that a view writes at the end of each partition."""
-        deployment = self.start_over(declarations)
-        settings = deployment.settings
-        partitions = partition_counts(settings.kafka, {self._topic})[self._topic]
-        program = str(Path(__file__).with_name("measured_worker.py"))
-        command = (sys.executable, program, settings.model_dump_json(), str(partitions))
-        records = max(load.records_in(settings.kafka, self._topic), self.records + partitions)
-        return processes.run(processes.CatchUp((command,), 1, records), deployment.log, ENVIRONMENT)
 
     def shows(self, record: dict[str, Any]) -> bool:
         """Return whether the column ``newest`` of a record's row has reached it."""
@@ -153,37 +122,11 @@ def measure_backfill(bench: Bench) -> Result:
         return _as_result(view.catch_up(events), events, f"target: 300,000 /s; {view.check()}")
 
 
-def measure_against_pipeline(bench: Bench) -> Result:
-    """A compiled view and the equal pipeline take turns in a worker without a sink. A last run checks the view's rows."""
-    tables = bench.log("view-tables").with_suffix(".sql")
-    tables.write_text(TABLES)
-    with _deploy(bench, Log(WORKLOADS["compiled"], bench.sizes.view_records)) as view:
-        view.fill(view.log.history)
-        declarations = view.deployment.settings.worker.declarations
-        view_runs = []
-        pipeline_runs = []
-        for _ in range(TURNS):
-            view_runs.append(view.run_worker(declarations))
-            pipeline_runs.append(view.run_worker(f"{tables},{view_pipeline.__file__}"))
-        view.start_over(declarations).run("run", "--until-caught-up")
-        note = view.check()
-    measured = _add_spans(view_runs)
-    pipeline = _add_spans(pipeline_runs)
-    figures = {
-        "events/s of the pipeline": pipeline.events_per_second,
-        "events per CPU second of the pipeline": pipeline.events_per_cpu_second,
-    }
-    note = f"{measured.events_per_second / pipeline.events_per_second:.0%} of the pipeline (target: 90%); {note}"
-    peak_mb = max(run.peak_mb for run in view_runs)
-    return Result("", measured.events, measured.seconds, measured.cpu_seconds, peak_mb, note, figures=figures)
-
-
-def _add_spans(runs: list[processes.Run]) -> Span:
-    return Span(
-        sum(run.span.events for run in runs),
-        sum(run.span.seconds for run in runs),
-        sum(run.span.cpu_seconds for run in runs),
-    )
+def measure_compiled(bench: Bench) -> Result:
+    """The count, sum, mean and extremes of each meter and minute."""
+    events = bench.sizes.view_records
+    with _deploy(bench, Log(WORKLOADS["compiled"], events)) as view:
+        return _as_result(view.catch_up(events), events, view.check())
 
 
 def measure_changes(bench: Bench) -> Result:

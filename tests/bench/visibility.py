@@ -1,4 +1,4 @@
-"""The time from the gateway's acknowledgement of a reading until its rows can be read, in an otherwise idle deployment."""
+"""The time from the gateway's acknowledgement of a reading until sensor_latest has it, in an otherwise idle deployment."""
 
 import asyncio
 import random
@@ -8,7 +8,7 @@ from functools import partial
 
 import httpx
 from bench import Bench, Result
-from deployments import compile_kernels, new_deployment
+from deployments import compile_kernels, sensor_deployment
 from live import START_SECONDS, SensorRows
 from live_traffic import key_of, percentile
 from processes import MeasuredFailedError, Service
@@ -25,28 +25,25 @@ LONGEST_PAUSE_SECONDS = 0.1
 
 
 def measure_visibility(bench: Bench) -> Result:
-    """Send single readings over HTTP, each of which changes sensor_latest and makes a row of sensor_minute final."""
+    """Send single readings over HTTP."""
     ports = PortPicker()
     url = f"http://127.0.0.1:{ports.pick()}"
     options = {"auth": "none", "http_url": url, "grpc_target": f"127.0.0.1:{ports.pick()}"}
-    with new_deployment(bench, "visibility", gateway=options) as deployment:
+    with sensor_deployment(bench, "visibility", gateway=options) as deployment:
         compile_kernels(bench, deployment, "shipped")
         cassandra = deployment.settings.cassandra
         with (
-            deployment.start("run") as pipelines,
+            deployment.start("run") as services,
             deployment.start("gateway") as gateway,
             connected(cassandra, "read", keyspace=cassandra.keyspace) as session,
         ):
-            probe = _Probe(url, SensorRows(session), (pipelines, gateway))
-            latest_seconds, final_seconds = zip(*asyncio.run(probe.measure_all()), strict=True)
-            cpu_seconds, peak_mb = pipelines.cpu_seconds(), pipelines.peak_mb()
-    figures = {
-        f"{name} ms until {row}": 1000 * percentile(seconds, percent)
-        for row, seconds in (("sensor_latest", latest_seconds), ("the final row of sensor_minute", final_seconds))
-        for name, percent in (("median", 50), ("p99", 99))
-    }
-    note = f"one reading at a time; median {1000 * percentile(final_seconds, 50):.0f} ms until a final row"
-    return Result("visibility", READINGS_MEASURED, sum(final_seconds), cpu_seconds, peak_mb, note, figures=figures)
+            probe = _Probe(url, SensorRows(session), (services, gateway))
+            seconds = asyncio.run(probe.measure_all())
+            cpu_seconds, peak_mb = services.cpu_seconds(), services.peak_mb()
+    figures = {"median ms": 1000 * percentile(seconds, 50), "p99 ms": 1000 * percentile(seconds, 99)}
+    return Result(
+        "visibility", READINGS_MEASURED, sum(seconds), cpu_seconds, peak_mb, "one reading at a time", figures=figures
+    )
 
 
 class _Probe:
@@ -54,10 +51,10 @@ class _Probe:
         self._url, self._rows, self._services = url, rows, services
         self._start_ms = (time.time_ns() // 1_000_000 // HOUR_MS - 1) * HOUR_MS
 
-    async def measure_all(self) -> list[tuple[float, float]]:
-        """Return, for each reading, the seconds until sensor_latest has it, and until the row that it closes is final."""
+    async def measure_all(self) -> list[float]:
+        """Return, for each reading, the seconds until sensor_latest has it."""
         all_series, pauses = range(0, 4 * (WARM_UP_READINGS + READINGS_MEASURED), 4), random.Random(1)
-        closing_ms, seconds = self._start_ms + 2 * MINUTE_MS, []
+        later_ms, seconds = self._start_ms + 2 * MINUTE_MS, []
         async with httpx.AsyncClient(base_url=self._url, timeout=START_SECONDS) as http:
             await self._wait_for(partial(_is_alive, http))
             for series in all_series:
@@ -66,12 +63,8 @@ class _Probe:
                 await self._wait_for(partial(self._has_latest, series, self._start_ms))
             for series in all_series:
                 await asyncio.sleep(pauses.uniform(0, LONGEST_PAUSE_SECONDS))
-                await self._publish(http, series, closing_ms)
-                latest, final = await asyncio.gather(
-                    self._wait_for(partial(self._has_latest, series, closing_ms)),
-                    self._wait_for(partial(self._rows.is_final, series, self._start_ms)),
-                )
-                seconds.append((latest, final))
+                await self._publish(http, series, later_ms)
+                seconds.append(await self._wait_for(partial(self._has_latest, series, later_ms)))
         return seconds[WARM_UP_READINGS:]
 
     async def _publish(self, http: httpx.AsyncClient, series: int, time_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""The time from the start of `fluvial worker`, with the shipped pipelines, until it reads and until its first row is in Kafka."""
+"""The time from the start of `fluvial worker`, with the sensor views, until it reads and until its first row is in Kafka."""
 
 import time
 from collections.abc import Callable
@@ -6,13 +6,12 @@ from collections.abc import Callable
 import load
 from bench import Bench, Result, median_result
 from confluent_kafka.admin import AdminClient
-from deployments import Deployment, compile_kernels, new_deployment
+from deployments import Deployment, compile_kernels, sensor_deployment
 from processes import POLL_SECONDS, READING, STALL_SECONDS, MeasuredFailedError, Service
 
 from fluvial.base.transport.connection import librdkafka_config
 
 STARTS = 3
-# Four minutes of readings, so that windows close.
 SENSORS = 20
 EVENTS = 2_000
 UNTIL_READING = "ms until it reads"
@@ -22,7 +21,7 @@ UNTIL_ROW = "ms until its first row is in Kafka"
 def measure_start(bench: Bench) -> Result:
     """The median of a first start and of restarts from its checkpoints."""
     results = []
-    with new_deployment(bench, "start") as deployment:
+    with sensor_deployment(bench, "start") as deployment:
         compile_kernels(bench, deployment, "shipped")
         for hour in range(STARTS):
             start = f"2026-06-01T{hour:02}:00:00Z"
@@ -34,9 +33,11 @@ def measure_start(bench: Bench) -> Result:
 def _start_worker(deployment: Deployment) -> Result:
     kafka = deployment.settings.kafka
     admin = AdminClient(librdkafka_config(kafka))
+    topic = kafka.topic("fluvial.sensor_minute")
+    partitions = list(admin.list_topics(topic, timeout=load.TIMEOUT_SECONDS).topics[topic].partitions)
 
     def count_rows() -> int:
-        return sum(load.end_offsets(admin, kafka.topic("fluvial.sensor_minute"), range(kafka.partitions)).values())
+        return sum(load.end_offsets(admin, topic, partitions).values())
 
     earlier_rows = count_rows()
     log_size = deployment.log.stat().st_size

@@ -23,7 +23,7 @@ import org.apache.kafka.clients.consumer.ConsumerRecord;
  * Writes sensor_minute, sensor_hour, site_day and sensor_latest with Flink: FlinkSensors JOB… backfill|live.
  *
  * <p>One process function has all windows of a sensor. That needs one shuffle and one access to the state per reading,
- * and lets each series close its windows by its own time, as in fluvial. Flink's window operators close those of all
+ * and lets each series close its windows by its own time. Flink's window operators close those of all
  * keys at once.
  */
 public final class FlinkSensors {
