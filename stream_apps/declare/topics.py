@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from fluvial.base.formats.durations import Duration, convert_durations
@@ -136,3 +136,11 @@ POSTS = Topic("social.posts", "fluvial.social.SocialPost", key="author_id", iden
 DELETIONS = Topic("social.deletions", "fluvial.social.PostDeletion", key="author_id")
 # Any declaration can read these by their names, also without the shipped applications.
 SHIPPED_TOPICS = (READINGS, POSTS, DELETIONS)
+
+
+def inherit_identity(topic: Topic) -> Topic:
+    """Give a built-in topic that is declared again its identity, without which the shipped views would count duplicates."""
+    for shipped in SHIPPED_TOPICS:
+        if (topic.name, topic.event, topic.identity) == (shipped.name, shipped.event, ()):
+            return replace(topic, identity=shipped.identity, identity_has_time=shipped.identity_has_time)
+    return topic

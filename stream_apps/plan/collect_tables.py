@@ -12,7 +12,7 @@ from fluvial.stream_apps.declare.event_schemas import check_topic, find_schema
 from fluvial.stream_apps.declare.sql.definitions import SqlTable, View, check_topic_name
 from fluvial.stream_apps.declare.sql.problems import Problems
 from fluvial.stream_apps.declare.topic_tables import name_topic_table, topic_table
-from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.declare.topics import Topic, inherit_identity
 from fluvial.stream_apps.plan.drafts import GraphDraft
 from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 
@@ -44,7 +44,7 @@ def collect_tables(graph: GraphDraft) -> None:
 
 
 def _add_topic(graph: GraphDraft, declared: Topic, schema: dict[str, Any], name: str) -> None:
-    topic = replace(declared, name=graph.kafka.topic(declared.name))
+    topic = replace(inherit_identity(declared), name=graph.kafka.topic(declared.name))
     check_topic(topic, schema)
     if topic.source and topic.source.topic == topic.name:
         hint = f'name the Topic for the copy, such as "app.{topic.name}"'

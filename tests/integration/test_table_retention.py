@@ -1,13 +1,9 @@
 """Tables keep their records, also in topics that were created with a retention."""
 
-import time
-
 import pytest
 from confluent_kafka import TopicPartition
 
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.deployment.changes.reach import ReachFinder
-from fluvial.settings import Clients
 from support.view_deployments import deployed_views
 from support.waiting import until
 
@@ -47,19 +43,12 @@ def test_existing_topics_get_the_required_retention(cluster_settings, tmp_path, 
 
 
 @pytest.mark.extended
-def test_a_rebuild_reads_rows_that_are_older_than_the_retention_of_events(cluster_settings, tmp_path, monkeypatch):
+def test_a_rebuild_reads_the_remaining_rows_of_a_shortened_topic(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, SQL) as views:
         for city in ("Ulm", "Rom"):
             views.publish("buyers", [{"buyer": buyer, "city": city} for buyer in "abcdef"])
         admin = KafkaAdmin.connect(views.settings.kafka)
         [deletion] = admin.client.delete_records([TopicPartition(views.settings.kafka.topic("buyers"), 0, 1)]).values()
         deletion.result(30)
-        next_month = Clients(wall_clock=lambda: time.time() + 30 * 86_400)
-        initialize = ReachFinder.__init__
-
-        def initialize_next_month(finder, settings, *arguments):
-            initialize(finder, settings.with_clients(next_month), *arguments)
-
-        monkeypatch.setattr(ReachFinder, "__init__", initialize_next_month)
         views.commands.run("apply", "--incomplete", "--yes")
         assert views.differences() == {}

@@ -12,7 +12,7 @@ from fluvial.stream_apps.declare.pipelines.joins import Join
 from fluvial.stream_apps.declare.pipelines.pipeline import Pipeline
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.declare.topic_tables import name_topic_table, topic_table
-from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS, Topic
+from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS, Topic, inherit_identity
 
 _AS_VIEW = "pipelines read events: write it as a view"
 
@@ -102,7 +102,7 @@ class Sources:
 
     def _combine_statements(self, name: str) -> tuple[Topic, Path | None]:
         if statements := list(self._list_statements(name)):
-            return _merge_topics([topic for topic, _ in statements]), statements[0][1]
+            return _merge_topics([inherit_identity(topic) for topic, _ in statements]), statements[0][1]
         readers = [one for one in self.pipelines.values() if one.source == name and one.event]
         for topic in SHIPPED_TOPICS:
             if topic.name == name and all(reader.event == topic.event for reader in readers):

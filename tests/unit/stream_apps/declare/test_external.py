@@ -7,9 +7,8 @@ import pytest
 
 from fluvial import Declaration, External, Pipeline, Topic, Tumbling
 from fluvial.errors import FluvialError, PipelineError
-from fluvial.pipelines.plan.fingerprints import digest_of
-from fluvial.pipelines.shipped import DECLARATION
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.declare.shipped import load_shipped
 from fluvial.stream_apps.plan.graph import Catalog
 
 
@@ -48,9 +47,11 @@ def test_the_prefix_applies_to_the_copy_and_its_dead_letters_but_not_to_the_sour
     assert not [name for name in names if "devices" in name]
 
 
-def test_the_shipped_pipelines_read_an_external_topic_that_another_declaration_names() -> None:
+def test_the_shipped_views_read_an_external_topic_that_another_declaration_names() -> None:
     source = External("devices", values="data")
-    assert Catalog([DECLARATION, declaration(source)]).event_topics["iot.readings"].source == source
+    table = Catalog([load_shipped("iot"), declaration(source)]).views[0].tables["iot_readings"]
+    assert table.source == source
+    assert table.identity == ("sensor_id", "metric", "event_time", ("sequence", "value"))
 
 
 def test_a_topic_has_one_source() -> None:
@@ -60,5 +61,4 @@ def test_a_topic_has_one_source() -> None:
 
 def test_adding_a_source_keeps_the_state_of_pipelines() -> None:
     plain, copied = (Catalog([declaration(source)]) for source in (None, External("devices")))
-    assert digest_of(plain.engine.pipelines) == digest_of(copied.engine.pipelines)
-    assert digest_of(plain.event_topics) == digest_of(copied.event_topics)
+    assert plain.views[0].digest == copied.views[0].digest

@@ -6,7 +6,7 @@ import runpy
 import pytest
 
 from fluvial import Declaration
-from fluvial.pipelines.shipped import DECLARATION
+from fluvial.stream_apps.declare.shipped import APPLICATIONS, load_shipped
 from fluvial.stream_apps.plan.graph import Catalog
 from support.markdown import DOCS, Command, File, Section, find_file, list_blocks, steps, tutorial_views
 
@@ -27,8 +27,8 @@ def test_example_is_explained_as_shown_and_passes_its_test(tmp_path, monkeypatch
 def test_all_statements_are_valid_and_divided():
     blocks = [tutorial_views().text, *re.findall(r"```sql.*?\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.S)]
     blocks += list_blocks(DOCS / "reference" / "views.md", "sql")
-    catalog = Catalog([DECLARATION, *map(Declaration.from_sql, blocks)])
-    assert len(catalog.views) == "".join(blocks).count("CREATE MATERIALIZED VIEW")
+    catalog = Catalog([load_shipped("iot"), *map(Declaration.from_sql, blocks)])
+    assert len(catalog.views) == "".join(blocks).count("CREATE MATERIALIZED VIEW") + len(APPLICATIONS["iot"])
     assert catalog.notices == ()
 
 

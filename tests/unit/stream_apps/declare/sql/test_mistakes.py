@@ -6,7 +6,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.errors import PipelineError
-from fluvial.pipelines.shipped import SENSOR_HOUR, TRENDING_HOUR
+from fluvial.stream_apps.declare.shipped import load_shipped
 from fluvial.stream_apps.plan.graph import Catalog
 
 TABLE = "CREATE TABLE r (meter VARCHAR, t TIMESTAMPTZ NOT NULL, power DOUBLE) WITH (time = 't');\n"
@@ -15,7 +15,8 @@ VIEW = "CREATE MATERIALIZED VIEW v AS"
 
 
 def plan(statement):
-    return Catalog([Declaration((SENSOR_HOUR, TRENDING_HOUR)), Declaration.from_sql(TABLE + statement, "views.sql")])
+    shipped = [load_shipped("iot")] if "sensor_hour" in statement else []
+    return Catalog([*shipped, Declaration.from_sql(TABLE + statement, "views.sql")])
 
 
 @pytest.mark.parametrize(("statement", "advice"), [line.split(" => ") for line in LINES if not line.startswith("#")])
