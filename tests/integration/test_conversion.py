@@ -162,7 +162,6 @@ def convert_with_failures(views, *options):
     """Let `fluvial apply` fail after each of its steps in turn. A repetition leaves out the steps that are recorded."""
     with views.commands.started("apply", *options, FLUVIAL_FAILPOINTS="conversion.after-step=kill@3") as killed:
         assert killed.wait(600) == -9
-    tables = len([name for name in views.catalog.results if name != "alert_high"])
     for steps in count(1):
         failing = Commands(
             {**views.commands.environment, failpoints.VARIABLE: f"conversion.after-step=raise@{steps}"},
@@ -175,7 +174,7 @@ def convert_with_failures(views, *options):
         if "Converted." in output.out:
             return
         assert "failpoint conversion.after-step" in output.err, output
-        assert steps < 4 * tables + 10
+        assert steps < 20
 
 
 def test_rows_open_windows_lookups_and_alerts_continue_without_their_events(cluster_settings, tmp_path):
