@@ -9,7 +9,7 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.operations.apply.planning.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.testing.memory import Deployment
-from support.dataflows import START, TABLES, random_records
+from support.dataflows import START, random_records
 from support.simulated import blocking
 from support.simulated.sql_deployments import SqlDeployment, plan_with_tables
 from support.simulated.stored_tables import _draw_plan
@@ -32,7 +32,7 @@ class WatchedViews(SqlDeployment):
             f"case_{number}": select for number, select in enumerate(SELECTS) if number % GROUPS == seed % GROUPS
         }
         self._selects = selects | {"constant": "SELECT 1 AS one"}
-        catalog = plan_with_tables(TABLES.values(), self._selects | {"edited": EDITED_SELECT})
+        catalog = plan_with_tables(self._selects | {"edited": EDITED_SELECT})
         self.former_views = set()
         plan = replace(_draw_plan(seed, 1), faults=(), failpoint_probability=0)
         super().__init__(plan, catalog, int((START + timedelta(days=1)).timestamp() * 1000))
@@ -44,11 +44,7 @@ class WatchedViews(SqlDeployment):
             await self._send([self._encode(table, row) for row in rows])
         await self._wait_for_checkpoints(())
         await self._wait_until_none(self._watch.begin_round())
-        self._install(
-            Deployment(
-                plan_with_tables(TABLES.values(), self._selects | {"edited": EDITED_SELECT.replace("max", "min")})
-            )
-        )
+        self._install(Deployment(plan_with_tables(self._selects | {"edited": EDITED_SELECT.replace("max", "min")})))
         await self.run_with_lease("apply", self._apply_slowly)
 
     def _apply_slowly(self):

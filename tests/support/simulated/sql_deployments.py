@@ -30,7 +30,6 @@ from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
 from fluvial.stream_apps.checkpoints.view_lists import locate_view_list
 from fluvial.stream_apps.declare.declaration import Declaration
-from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder
 from fluvial.stream_apps.views.storage.workspace import Workspace, open_workspace
@@ -54,12 +53,20 @@ CACHE_BYTES = 50_000
 # Shorter than a pause, so that zombies miss files.
 GRACE_SECONDS = 20.0
 SURVEY_SECONDS = 60.0
+TABLES_SQL = """
+CREATE TABLE readings (meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, site VARCHAR, power DOUBLE, n INTEGER, tags VARCHAR[])
+WITH (key = 'meter', time = 't', identity = 'meter, t');
+CREATE TABLE orders (
+    id BIGINT PRIMARY KEY, version BIGINT NOT NULL, gone BOOLEAN, meter VARCHAR, placed TIMESTAMPTZ, amount DECIMAL(12, 2),
+    weight DOUBLE
+) WITH (version = 'version', deleted = 'gone');
+"""
 
 
-def plan_with_tables(tables: Iterable[SqlTable], selects: Mapping[str, str]) -> Catalog:
-    """Return a catalog whose views have a SQL text, so that `fluvial apply` stores them."""
+def plan_with_tables(selects: Mapping[str, str]) -> Catalog:
+    """Return a catalog of some views over `support.dataflows.TABLES`. All have a SQL text, so that they can be deployed."""
     text = "".join(f"CREATE MATERIALIZED VIEW {name} AS {select}\n;" for name, select in selects.items())
-    return Catalog([Declaration(tables=tuple(tables)), Declaration.from_sql(text)])
+    return Catalog([Declaration.from_sql(TABLES_SQL + text)])
 
 
 class ViolationError(StuckError):

@@ -97,7 +97,7 @@ class RandomViews(SqlDeployment):
 
     def _declare(self) -> Catalog:
         views = itertools.chain.from_iterable(self._views.values())
-        return plan_with_tables(TABLES.values(), {view.name: view.select for view in views})
+        return plan_with_tables({view.name: view.select for view in views})
 
     async def operate(self) -> None:
         await asyncio.gather(self._send_records(), self._send_records())
