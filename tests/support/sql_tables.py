@@ -4,7 +4,7 @@ import itertools
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, timedelta
 from functools import cache
 from typing import Any
@@ -55,8 +55,10 @@ CREATE MATERIALIZED VIEW sensor_latest AS SELECT sensor_id, metric, max(event_ti
 
 
 def _view(name: str, key: str, bucket: Any, step: TimeGrid | None, values: str = "count mean") -> QueryTable:
+    """Return a view. If its windows are local days, it also has their zone as its option."""
     names = f"{key} window_start window_end {values} final".split()
-    return view_table(name, {column: _TYPES.get(column, "VARCHAR") for column in names}, key, bucket, step)
+    table = view_table(name, {column: _TYPES.get(column, "VARCHAR") for column in names}, key, bucket, step)
+    return replace(table, hints=replace(table.hints, zone=step.zone if step else None))
 
 
 _ALERT_COLUMNS = {"rule": "text", "day": "date", "window_start": "timestamp", "key": "text", "pipeline": "text"}

@@ -3,7 +3,7 @@
 import os
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -199,7 +199,10 @@ LatestOption = Annotated[
 ]
 ZoneOption = Annotated[
     str | None,
-    typer.Option(help="Time zone of the results, and of dates and times without one: Europe/Berlin. [default: UTC]"),
+    typer.Option(
+        help="Time zone of the results, and of dates and times without one: Europe/Berlin. [default: the view's option "
+        "zone, otherwise UTC]"
+    ),
 ]
 FillOption = Annotated[
     Literal["null", "zero", "previous", "linear"] | None,
@@ -267,6 +270,16 @@ class QueryRequest:
 def names(text: str | None) -> tuple[str, ...]:
     """Split a comma-separated list of names."""
     return tuple(c.strip() for c in (text or "").split(",") if c.strip())
+
+
+def with_view_zone(session: "Any", keyspace: str, request: QueryRequest) -> QueryRequest:
+    """Return a request with the zone of the view that it names, unless it has its own."""
+    from fluvial.base.query import describe_tables
+
+    if request.zone is not None:
+        return request
+    zones = {table.name: table.zone for table in describe_tables(session, keyspace)}
+    return replace(request, zone=zones.get(request.table))
 
 
 def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "datetime") -> "Query":

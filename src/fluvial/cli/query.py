@@ -32,6 +32,7 @@ from fluvial.cli.options import (
     read_all,
     report_no_rows,
     warn_without_effect,
+    with_view_zone,
 )
 from fluvial.cli.settings import query_settings, settings_for
 
@@ -227,20 +228,23 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
     from fluvial.base.query.reader import schema_of
 
     with connected(settings.cassandra, "read") as session:
-        found = plan_request(session, settings.cassandra.keyspace, request, datetime.now(UTC))
+        local_request = with_view_zone(session, settings.cassandra.keyspace, request)
+        # Programs read the other formats, and get UTC unless they ask for a zone.
+        shown_zone = local_request.zone if fmt == "table" else request.zone
+        found = plan_request(session, settings.cassandra.keyspace, local_request, datetime.now(UTC))
         if plot and found.table.time not in ("", *found.columns):
             found = replace(found, columns=(found.table.time, *found.columns))
         batches = _read_batches(session, found, request)
         if fmt != "table" and not plot and not request.latest:
-            schema = in_zone(schema_of(found).empty_table(), request.zone).schema
-            if write_stream((in_zone(batch, request.zone) for batch in batches), schema, fmt, output) == 0:
+            schema = in_zone(schema_of(found).empty_table(), shown_zone).schema
+            if write_stream((in_zone(batch, shown_zone) for batch in batches), schema, fmt, output) == 0:
                 report_no_rows(session, found, None)
             return found
         schema = schema_of(found)
         data = read_all(session, found, request.latest) if request.latest else pa.Table.from_batches(batches, schema)
         if len(data) == 0:
             report_no_rows(session, found, request.latest)
-    shown = in_zone(data, request.zone)
+    shown = in_zone(data, shown_zone)
     if output is not None:
         with atomic_file(output) as file:
             write(shown, fmt, file)
@@ -292,7 +296,10 @@ def plot(
         typer.Option("--output", "-o", parser=any_path, help="Image file: .png, .svg or .pdf. [default: the terminal]"),
     ] = None,
     title: Annotated[str | None, typer.Option(help="The chart's title. [default: view and key]")] = None,
-    zone: Annotated[str | None, typer.Option(help="Time zone of dates and times without one. [default: UTC]")] = None,
+    zone: Annotated[
+        str | None,
+        typer.Option(help="Time zone of dates and times without one. [default: the view's option zone, otherwise UTC]"),
+    ] = None,
 ) -> None:
     """Draw results as a chart, in the terminal or as an image.
 
@@ -313,6 +320,7 @@ def plot(
     )
     cassandra = settings_for({}).cassandra
     with connected(cassandra, "read") as session:
+        request = with_view_zone(session, cassandra.keyspace, request)
         found = plan_request(session, cassandra.keyspace, _with_band(request), datetime.now(UTC))
         _check_series_count(len(found.keys))
         data = read_all(session, found, latest)

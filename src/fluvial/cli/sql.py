@@ -90,6 +90,7 @@ def sql(
             max_read,
             "--max-read {}",
             types="exact" if form in BINARY else "plain",
+            zone_option="--zone {}",
             warn=lambda text: typer.echo(f"Warning: {text}", err=True),
             wait_seconds=settings.sql.timeout_seconds if wait else None,
         )

@@ -12,7 +12,7 @@ from fluvial.stream_apps.plan.views.time_grid import find_time_grid
 
 
 def derive_hints(view: PlannedView) -> ReadingHints:
-    """Return the time, the order and the step of a view. Its option ``order`` counts before its query."""
+    """Return the time, the order, the step and the zone of a view. Its option ``order`` counts before its query."""
     view = view.original
     query = parse_query(view.declared.select)
     columns = [column.name for column in view.columns]
@@ -21,7 +21,7 @@ def derive_hints(view: PlannedView) -> ReadingHints:
     ranking = [] if order or _keeps_only_first_rank(view) else find_ranking(query, columns)
     time = view.layout.time or _find_time(view, order or ranking)
     step = find_time_grid(view, time) if time else None
-    return ReadingHints(time, tuple(order or ranking), bool(ranking), step)
+    return ReadingHints(time, tuple(order or ranking), bool(ranking), step, view.declared.zone)
 
 
 def describe_lost_order(view: PlannedView) -> Iterator[str]:

@@ -85,6 +85,11 @@ class QueryTable:
         """The type of each column that a query can return."""
         return {name: arrow_type(kind) for name, kind in self.columns}
 
+    @property
+    def zone(self) -> str | None:
+        """The time zone of readers that name none, if it declares one."""
+        return None
+
     def localize(self, moment: datetime, zone: tzinfo) -> datetime:
         """Return the bound of a range for an instant."""
         return moment

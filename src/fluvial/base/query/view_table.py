@@ -111,6 +111,10 @@ class ViewQueryTable(QueryTable):
             return 1
         return 2 if choose_sort(self.layout, self.hints, query) else 3
 
+    @property
+    def zone(self) -> str | None:
+        return self.hints.zone
+
     def localize(self, moment: datetime, zone: tzinfo) -> datetime:
         """Dates and times without a zone are stored as if they were UTC."""
         is_local = dict(self.layout.columns).get(self.time) in ("DATE", "TIMESTAMP")

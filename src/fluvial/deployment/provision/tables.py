@@ -262,7 +262,7 @@ def ensure_table(session: CqlSession, tables: TableDefinitions, spec: TableSpec)
         if finding.state == "differs" or stored.note == spec.own_comment:
             return finding
         finding = Finding(
-            "table", spec.name, "altered", notes=("its comment has the view's order and time for readers",)
+            "table", spec.name, "altered", notes=("its comment has the view's order, time and zone for readers",)
         )
         statement = f"ALTER TABLE {protect_name(spec.name)} WITH comment = {protect_value(spec.own_comment)}"
     try:

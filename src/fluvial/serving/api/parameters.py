@@ -145,7 +145,8 @@ class RowsParameters(Parameters):
         None,
         alias="from",
         max_length=64,
-        description="start of the time range (RFC 3339); a view needs no range. With `zone`, also a local date or time",
+        description="start of the time range (RFC 3339); a view needs no range. With `zone`, and for a view with the "
+        "option `zone`, also a local date or time",
         examples=[EXAMPLE],
     )
     to: str | None = Field(None, max_length=64, description=_TO.description, examples=[_END_EXAMPLE])
@@ -238,7 +239,10 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class RowsRequest:
-    """A validated request for rows. ``limit`` 0: no limit (streams)."""
+    """A validated request for rows. ``limit`` 0: no limit (streams).
+
+    It has ``local_bounds`` instead of a ``span`` if only the zone of its view can say which instants they are.
+    """
 
     table: str
     keys: tuple[tuple[str, ...], ...]
@@ -253,12 +257,23 @@ class RowsRequest:
     fill: Method | None = None
     max_age: str | None = None
     step: str | None = None
+    local_bounds: tuple[str, str] | None = None
+
+    def span_in(self, zone: str | None) -> TimeRange | None:
+        """Return its time range, for a view that has a zone or none.
+
+        Raises:
+            ApiError: its local bounds are invalid, or have no zone.
+        """
+        if self.local_bounds is None:
+            return self.span
+        return span(*self.local_bounds, None if zone is None else _zone(zone))
 
     @property
     def canonical(self) -> str:
         """The text that identifies the query in a cursor."""
         points = self.max_points if self.table.endswith(AUTO) else 0
-        span = self.span and (iso(self.span.begin), iso(self.span.end))
+        span = (iso(self.span.begin), iso(self.span.end)) if self.span else self.local_bounds
         filling = [self.fill, self.max_age, self.step] if self.fill else []
         return json.dumps([self.table, self.keys, span, self.columns, self.order, points, *filling])
 
@@ -278,10 +293,12 @@ def rows_request(parameters: RowsParameters, *, streams: bool, limits: Limits) -
     for name, value in (("max_age", parameters.max_age), ("step", parameters.step)):
         if value is not None and parameters.fill is None:
             raise ApiError("bad-parameter", f"{name} has no effect without fill", where=name, hint="add fill=previous")
+    zone = None if parameters.zone is None else _zone(parameters.zone)
+    local_bounds = None if zone else _find_local_bounds(parameters.from_, parameters.to)
     return RowsRequest(
         parameters.table,
         keys(parameters.key, limits.keys),
-        _optional_span(parameters.from_, parameters.to, None if parameters.zone is None else _zone(parameters.zone)),
+        None if local_bounds else _optional_span(parameters.from_, parameters.to, zone),
         _columns(parameters.columns),
         parameters.order,
         limit,
@@ -292,7 +309,15 @@ def rows_request(parameters: RowsParameters, *, streams: bool, limits: Limits) -
         parameters.fill,
         parameters.max_age,
         parameters.step,
+        local_bounds,
     )
+
+
+def _find_local_bounds(begin: str | None, end: str | None) -> tuple[str, str] | None:
+    """Return both bounds if one of them is a local date or time."""
+    if begin is None or end is None:
+        return None
+    return (begin, end) if _LOCAL.fullmatch(begin) or _LOCAL.fullmatch(end) else None
 
 
 def _zone(name: str) -> tzinfo:

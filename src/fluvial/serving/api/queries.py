@@ -122,10 +122,12 @@ def plan_on_table(
 ) -> PlannedQuery:
     """Like `plan_query`, for a table that the caller may read."""
     asks_for_newest = request.order == "newest" and request.limit > 0 and request.fill is None
-    if request.span is None and table.needs_range and not asks_for_newest:
+    zone = request.zone or table.zone
+    span = request.span_in(zone)
+    if span is None and table.needs_range and not asks_for_newest:
         raise missing_bound("from")
     table, fill = _filled(table, request)
-    if request.span is None and fill:
+    if span is None and fill:
         raise missing_bound("from")
     _check_columns(table, request)
     names = [name for name, _ in table.key]
@@ -133,9 +135,8 @@ def plan_on_table(
     columns = tuple(name for name, _ in table.visible_columns)
     if request.columns:
         columns = tuple(dict.fromkeys((*keyed, *table.implied_columns, *request.columns)))
-    span = request.span
-    if span and request.zone:
-        span = TimeRange(*(table.localize(bound, load_zone(request.zone)) for bound in (span.begin, span.end)))
+    if span and zone:
+        span = TimeRange(*(table.localize(bound, load_zone(zone)) for bound in (span.begin, span.end)))
     try:
         query = plan(
             table, request.keys, span, columns=columns, order=request.order,
@@ -292,14 +293,14 @@ def live_keys(table: QueryTable, keys: Sequence[tuple[str, ...]]) -> list[str]:
 def _table(reader: ApiReader, request: RowsRequest, chosen: str | None, access: ReadAccess) -> QueryTable:
     if not request.table.endswith(AUTO) or chosen is not None:
         return find_table(tables(reader), chosen or request.table, access)
-    if request.span is None:
+    if (span := request.span_in(None)) is None:
         raise missing_bound("from")
     base, known = request.table.removesuffix(AUTO), tables(reader)
     family = [t for t in known if name_family(t) == base]
     if family and not any(access.may_read(t.name) for t in family):
         access.check_table(family[0].name)
     try:
-        return resolve([t for t in known if access.may_read(t.name)], base, request.span, request.max_points)
+        return resolve([t for t in known if access.may_read(t.name)], base, span, request.max_points)
     except QueryError as e:
         raise ApiError("unknown-table", e.message, where="table", hint=e.hint) from None
 

@@ -118,6 +118,7 @@ async def sql(
         '"max_read": {}',
         access.permissions,
         types,
+        zone_option='"zone": "{}"',
         warn=warnings.append,
     )
     is_packed = formats.accepts_gzip(request.headers.get("accept-encoding"))
@@ -135,7 +136,7 @@ async def sql(
     if (found := await api.sql.look_up(body.sql, options, max_rows, api.capacity.lookups.slot(key_name))) is not None:
         check_key()
         api.counts.rows.labels("sql").inc(min(len(found), limit or len(found)))
-        content = _encode_lookup(found, form, limit, body.zone or "UTC")
+        content = _encode_lookup(found, form, limit)
         content, is_packed = compress_if_large(content, is_accepted=is_packed)
         if is_packed:
             headers["Content-Encoding"] = "gzip"
@@ -212,13 +213,13 @@ def _limit(body: SqlBody, form: Format, api: Api) -> int | None:
     return body.limit or api.limits.default_rows
 
 
-def _encode_lookup(rows: LookupRows, form: Format, limit: int | None, zone: str) -> bytes:
+def _encode_lookup(rows: LookupRows, form: Format, limit: int | None) -> bytes:
     if form != "json":
         batch = rows.to_batch()
         return b"".join(formats.encode_stream(iter([batch] if len(batch) else []), batch.schema, form))
     shown = LookupRows([column._replace(values=column.values[:limit]) for column in rows.columns])
     types = [(column.name, column.type) for column in rows.columns]
-    return _wrap_arrays(types, encode_arrays(shown), len(shown) < len(rows), zone, [])
+    return _wrap_arrays(types, encode_arrays(shown), len(shown) < len(rows), rows.zone, [])
 
 
 def _json(rows: pa.Table, is_truncated: bool, zone: str, warnings: list[str]) -> bytes:

@@ -30,7 +30,7 @@ class ViewSeries(BaseModel):
     step_ms: int | None = Field(
         description="the distance between its times, with 30 days for a month; null for latest rows"
     )
-    zone: str | None = Field(description="the time zone of its days or months")
+    zone: str | None = Field(description="its option `zone`, or else the time zone of its days or months")
     retention_ms: int | None
     has_devices: bool = Field(description="whether its key begins with the record key of a table, and names one series")
     measures: list[Measure]
@@ -103,7 +103,7 @@ def _trace(view: PlannedView) -> _Traced | None:
     record_keys = {f"{name}.{table.key}" for name, table in view.tables.items()}
     series = ViewSeries(
         step_ms=step_ms,
-        zone=hints.step and hints.step.zone,
+        zone=hints.zone or (hints.step and hints.step.zone),
         retention_ms=layout.retention_ms or None,
         has_devices=bool(layout.key) and column_of(columns[layout.key[0]]) in record_keys and not parts,
         measures=measures,

@@ -50,7 +50,7 @@ from fluvial.serving.sql.tables import QueryableTable, StoredTables, find_tables
 from fluvial.serving.sql.views.key_lookups import look_up_statement
 from fluvial.serving.sql.views.lookup_text import Dialect, parse_lookup
 from fluvial.serving.sql.views.saved_readers import list_view_readers
-from fluvial.serving.sql.zones import duckdb_zone, name_offset
+from fluvial.serving.sql.zones import default_zone, duckdb_zone, likely_zone, name_offset
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.functions import Function, MissingFunction
 from fluvial.stream_apps.plan.graph import Catalog
@@ -84,7 +84,8 @@ class Options:
     """How a statement runs.
 
     Attributes:
-        zone: the time zone of dates and times without one, of date functions, and of the result; by default UTC.
+        zone: the time zone of dates and times without one, of date functions, and of the result. By default, it is the
+            option ``zone`` of the views whose times the statement uses, or else UTC.
         max_read: the greatest estimated number of rows to read; by default ``sql.max_read``.
         max_read_option: how the caller's users set ``max_read``, for the hint of a refusal.
         permissions: what the caller may read.
@@ -92,6 +93,7 @@ class Options:
         tables: more tables for this statement, by name in lower case.
         report: gets the progress of long scans.
         cancelled: stops the statement when it is set.
+        zone_option: how the caller's users set ``zone``, for the hint of a refusal.
         max_read_ceiling: the greatest ``max_read`` that they can set.
         timeout_seconds: a time limit, if it is shorter than ``sql.timeout_seconds``.
         macros: DDL of macros that the statement calls. It is not checked, so it must contain no text of a user.
@@ -110,6 +112,7 @@ class Options:
     tables: Mapping[str, pa.Table] = field(default_factory=dict)
     report: ReportProgress = no_report
     cancelled: threading.Event | None = None
+    zone_option: str = 'zone="{}"'
     max_read_ceiling: int | None = None
     timeout_seconds: float = math.inf
     macros: str = ""
@@ -255,7 +258,7 @@ class Database:
         view = await self._key_lookups[blocks].find_view(name)
         if view is None:
             return None
-        zone = options.zone or "UTC"
+        zone = options.zone or view.table.zone or "UTC"
         duckdb_zone(zone)
         options.before_reading([shape.view])
         async with turn or nullcontext():
@@ -356,6 +359,8 @@ class Database:
         references, saved_ddl = self._saved.include(references, listed, self._readable(options.permissions), parse)
         refuse_calls(references.functions, self._missing_functions)
         sources = self._sources(statement, references, options)
+        named = references.tables | {call.name for call in references.filled}
+        tables = {name: source for name, source in sources.items() if name in named}
         ddl = options.macros + "".join(_create_table(name, source) for name, source in sources.items())
         ddl += "".join(f"DROP MACRO {name};" for name in sorted(references.functions & self._replaced_macros))
         if references.uses_windows:
@@ -364,10 +369,19 @@ class Database:
             ddl += WINDOW_MACROS
         if saved_ddl:
             ddl += saved_ddl
-        zone = options.zone or "UTC"
-        macros = "" if zone == "UTC" else LOCAL_TIME_MACROS
-        planned = sandbox.plan(statement, duckdb_zone(zone), macros + ddl, deadline)
-        return sources, find_demands(statement, planned, sources), zone
+
+        def plan_in(zone: str) -> dict[str, Demand]:
+            macros = "" if zone == "UTC" else LOCAL_TIME_MACROS
+            planned = sandbox.plan(statement, duckdb_zone(zone), macros + ddl, deadline)
+            return find_demands(statement, planned, sources)
+
+        planned_zone = options.zone or likely_zone(tables)
+        demands = plan_in(planned_zone)
+        zone = options.zone or default_zone(tables, demands, options.zone_option)
+        if zone != planned_zone:
+            sandbox.parse(statement, deadline)  # begins the statement again
+            demands = plan_in(zone)
+        return sources, demands, zone
 
     def _sources(self, statement: str, references: References, options: Options) -> dict[str, Source]:
         """Return the tables that exist for a statement: those that it names and that its caller may read."""

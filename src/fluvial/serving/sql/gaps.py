@@ -42,6 +42,7 @@ class FilledView(Source):
         self.sql_types = stored.sql_types
         self.key = stored.key
         self.time = stored.table.time
+        self.zone = stored.zone
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """Find the series, including those without rows in the range."""

@@ -62,6 +62,7 @@ class Source(ABC):
     Attributes:
         schema: its columns.
         key, time: the columns on which conditions reduce what is read.
+        zone: the default time zone of statements that use its times, if it declares one.
         view: if the rows that are read are not yet those of the table, a SELECT of these, from ``{rows}``.
         sql_types: the types of columns that are declared in SQL. Arrow does not have all of them.
         internal: further columns of the rows that are read, which only ``view`` sees.
@@ -70,6 +71,7 @@ class Source(ABC):
     schema: pa.Schema
     key: tuple[str, ...] = ()
     time: str | None = None
+    zone: str | None = None
     view: str | None = None
     sql_types: Mapping[str, str] = MappingProxyType({})
     internal: tuple[pa.Field, ...] = ()

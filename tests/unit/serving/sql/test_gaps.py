@@ -147,11 +147,11 @@ def test_sql_names_what_cannot_be_filled(database, source, message):
         database.query(f"FROM {source}")
 
 
-def test_a_statement_is_in_utc_unless_it_names_a_zone(database):
+def test_a_statement_has_the_zone_of_its_view_unless_it_names_one(database):
     statement = "SELECT window_start, used FROM meter_day WHERE window_start >= '2026-03-29' ORDER BY 1 LIMIT 1"
-    [row] = database.query(statement, zone="Europe/Berlin").to_pylist()
+    [row] = database.query(statement).to_pylist()
     assert (row["window_start"].isoformat(), row["used"]) == ("2026-03-29T00:00:00+01:00", 3)
-    assert database.query(statement)["used"].to_pylist() == [4]
+    assert database.query(statement, zone="UTC")["used"].to_pylist() == [4]
     with pytest.raises(StatementError, match='did you mean "Europe/Berlin"'):
         database.query(statement, zone="Berlin")
 

@@ -161,11 +161,8 @@ def commands(database, monkeypatch, tmp_path):
 @pytest.mark.slow
 def test_the_command_has_the_formats_of_query(commands):
     days = "SELECT window_start, used FROM meter_day ORDER BY 1 LIMIT 1"
-    assert (
-        commands.run("sql", days, "--zone=Europe/Berlin").out
-        == "window_start               used\n2026-03-27T00:00:00+01:00     1\n"
-    )
-    assert commands.run("sql", days, "--format", "csv").out.endswith('"2026-03-26T23:00:00.000Z",1\n')
+    assert commands.run("sql", days).out == "window_start               used\n2026-03-27T00:00:00+01:00     1\n"
+    assert commands.run("sql", days, "--format", "csv", "--zone", "UTC").out.endswith('"2026-03-26T23:00:00.000Z",1\n')
     row = json.loads(commands.run("sql", TYPES, "--format", "json", "--zone", "Europe/Berlin").out)
     assert list(row.values()) == [*PLAIN[:6], "2026-03-01T13:00:00.000+01:00", *PLAIN[7:]]
     assert (

@@ -137,6 +137,8 @@ def test_translated_conditions_reach_the_store(client, store):
 
 def test_the_session_has_a_zone_and_a_limit(client):
     statement = "SELECT min(window_start) FROM meter_day"
+    assert fetch(client, statement) == [(datetime(2026, 3, 27),)]
+    fetch(client, "SET time_zone = 'UTC'")
     assert fetch(client, statement) == [(datetime(2026, 3, 26, 23),)]
     for zone, hour in (("Europe/Berlin", 0), ("+03:00", 2)):
         fetch(client, "SET time_zone = %s", zone)

@@ -1,14 +1,16 @@
-"""All interfaces take the zone of a statement, and conditions on local times lose no row when the clocks change."""
+"""One rule decides the zone of a statement, and conditions on local times lose no row when the clocks change."""
 
 import itertools
 import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
 
 import pytest
 
 from fluvial.serving.api.app import api_app
+from fluvial.serving.sql import StatementError
 from fluvial.settings import Settings
 from support.api import api_client
 from support.commands import Commands, environment
@@ -94,24 +96,44 @@ def test_a_condition_on_a_local_period_limits_what_is_read(database, store, unit
     assert [partition for partition in store.partitions if partition[-1] > date(2026, 2, 5)] == []
 
 
-async def test_local_days_have_their_dates_over_http(database, store):
+async def test_a_view_with_a_zone_has_its_own_dates_over_http(database, store):
     with ThreadPoolExecutor(1) as pool:
         async with api_client(api_app(sql_api(database, store, None, pool))) as http:
-            assert (await http.post("/v1/sql", json={"sql": DAYS, "zone": "Europe/Berlin"})).json()["rows"] == [
-                ["2026-03-29", 3]
-            ]
+            assert (await http.post("/v1/sql", json={"sql": DAYS})).json()["rows"] == [["2026-03-29", 3]]
 
 
-def test_local_days_in_the_command_and_over_mysql(database, store, monkeypatch, tmp_path):
+def test_a_view_with_a_zone_has_its_own_dates_in_the_command_and_over_mysql(database, store, monkeypatch, tmp_path):
     monkeypatch.setattr("fluvial.serving.sql.connect", lambda *_: nullcontext(database))
-    assert Commands(environment(Settings()), tmp_path).run("sql", "--zone=Europe/Berlin", DAYS).out.split()[2:] == [
-        "2026-03-29",
-        "3",
-    ]
+    assert Commands(environment(Settings()), tmp_path).run("sql", DAYS).out.split()[2:] == ["2026-03-29", "3"]
     with serving(database, store, None) as port, connect(port, "") as client:
-        fetch(client, "SET time_zone = 'Europe/Berlin'")
         assert fetch(client, DAYS) == [(date(2026, 3, 29), 3)]
+
+
+@pytest.mark.parametrize(
+    "rest",
+    ["WHERE sensor_id NOT IN (SELECT meter FROM meter_day) AND", "LEFT JOIN meter_day ON meter = sensor_id WHERE"],
+)
+def test_a_view_that_only_supplies_keys_does_not_change_the_zone(database, rest):
+    statement = "SELECT h.window_start FROM sensor_hour h {} h.window_start < '2026-03-29' ORDER BY 1"
+    assert database.query(statement.format(rest)) == database.query(statement.format("WHERE"))
+
+
+@pytest.mark.slow
+def test_views_in_different_zones_need_a_choice(store):
+    site_day = store.definitions["site_day"]
+    in_new_york = replace(site_day, hints=replace(site_day.hints, zone="America/New_York"))
+    with memory_database(replace(store, definitions={**store.definitions, "site_day": in_new_york})) as database:
+        both = "SELECT window_start FROM meter_day UNION SELECT window_start FROM site_day"
+        with pytest.raises(StatementError, match=r"meter_day \(Europe/Berlin\), site_day \(America/New_York\)"):
+            database.query(both)
+        assert database.query(both, zone="-03:30").schema.types[0].tz == "-03:30"
+        assert database.query(f"{DAYS} AND meter NOT IN (SELECT site FROM site_day)")["used"].to_pylist() == [3]
 
 
 def test_a_zone_can_be_an_offset(database):
     assert database.query("SELECT window_start FROM meter_day", zone="-03:30").schema.types[0].tz == "-03:30"
+
+
+def test_filled_rows_have_the_zone_of_their_view(database):
+    statement = DAYS.replace("meter_day", "fill_gaps('meter_day', 'zero')")
+    assert database.query(statement).to_pylist() == [{"day": date(2026, 3, 29), "used": 3}]

@@ -40,11 +40,13 @@ class LookupRows:
         columns: at least one.
         runs: as in a `Page`.
         following: where the query continues; None if it has no further rows.
+        zone: the time zone of the statement that has selected them.
     """
 
     columns: list[PlainColumn]
     runs: tuple[tuple[int, int], ...] = ()
     following: Position | None = None
+    zone: str = "UTC"
 
     def __len__(self) -> int:
         return len(self.columns[0].values)

@@ -1,4 +1,4 @@
-"""What readers must know about a view besides its layout: its time, its order and the step of its time buckets.
+"""What readers must know about a view besides its layout: its time, its order, the step of its time buckets and its zone.
 
 Readers may have no declarations, so the comment of the table has these hints. They do not influence how rows are stored, and
 `fluvial init` updates them without a rebuild. Importing this loads neither DuckDB nor Arrow.
@@ -61,12 +61,14 @@ class ReadingHints:
         order: that of the view's rows, as far as it consists of its columns.
         is_ranking: whether the order comes from a window function such as ``rank()``, instead of an ``ORDER BY``.
         step: that of ``time``, if it is known.
+        zone: the view's option ``zone``, which is the default time zone of its readers.
     """
 
     time: str | None = None
     order: tuple[SortKey, ...] = ()
     is_ranking: bool = False
     step: TimeGrid | None = None
+    zone: str | None = None
 
     @classmethod
     def from_layout(cls, layout: ViewLayout) -> Self:
@@ -84,12 +86,15 @@ class ReadingHints:
         fields, _ = json.JSONDecoder().raw_decode('{"' + text)
         order = tuple(SortKey(**key) for key in fields["order"])
         step = TimeGrid(**fields["step"]) if fields["step"] else None
-        return cls(fields["time"], order, fields["is_ranking"], step)
+        return cls(fields["time"], order, fields["is_ranking"], step, fields.get("zone"))
 
     @property
     def comment(self) -> str:
         """The text for `from_comment`."""
-        return _COMMENT_PREFIX + json.dumps(asdict(self))
+        fields = asdict(self)
+        if self.zone is None:  # so the tables of earlier releases need no new comment
+            del fields["zone"]
+        return _COMMENT_PREFIX + json.dumps(fields)
 
 
 def to_sort_keys(order: Order) -> tuple[SortKey, ...]:

@@ -177,6 +177,7 @@ class ClientSession(Session):  # type: ignore[misc]
     def _list_options(self, access: ReadAccess) -> Options:
         return Options(
             zone=_zone_name(self.variables["time_zone"]),
+            zone_option="SET time_zone = '{}'",
             max_read=self.variables["max_read"],
             max_read_option="SET max_read = {}",
             permissions=access.permissions,
@@ -323,7 +324,7 @@ class ClientSession(Session):  # type: ignore[misc]
 
 
 def _zone_name(time_zone: str) -> str | None:
-    """Return the zone of a value of the variable ``time_zone``; None for the default."""
+    """Return the zone of a value of the variable ``time_zone``; None if the views of each statement decide."""
     if offset := re.fullmatch(r"([+-])(\d:\d\d)", time_zone):
         return f"{offset[1]}0{offset[2]}"
     return {"SYSTEM": None, "UTC": "UTC"}.get(time_zone.upper(), time_zone)

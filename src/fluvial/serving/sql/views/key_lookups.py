@@ -97,7 +97,8 @@ class _SqlLookup:
             self._convert(columns[name]._replace(values=[columns[name].values[row] for row in rows]), types)
             for name, _ in selected
         ]
-        return LookupRows([column._replace(name=alias) for column, (_, alias) in zip(result, selected, strict=True)])
+        renamed = [column._replace(name=alias) for column, (_, alias) in zip(result, selected, strict=True)]
+        return LookupRows(renamed, zone=self._zone)
 
     def _find_column(self, name: str) -> str:
         if name not in self._names:

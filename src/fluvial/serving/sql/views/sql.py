@@ -68,6 +68,7 @@ class ViewTable(ResultSource):
         super().__init__(store, table)
         self.layout = table.layout
         self.hints = table.hints
+        self.zone = table.zone
         self._reader = reader
         # Conditions on another time would not select partitions.
         self.time = table.time if table.is_catalogued else None
@@ -160,6 +161,7 @@ class ArchivedView(Source):
         # All versions of a row have the same cells there, so conditions on these keep all of them or none.
         self.key = stored.key
         self.time = stored.time
+        self.zone = stored.zone
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
         """List the files."""

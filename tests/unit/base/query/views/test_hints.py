@@ -72,6 +72,18 @@ def test_an_order_that_the_table_lacks_gets_a_warning(select, positions):
     assert re.findall(r"view v does not select expression (\d+) of its ORDER BY", "\n".join(notices)) == positions
 
 
+def test_only_the_option_gives_a_view_a_zone():
+    select = "SELECT shop, time_bucket(INTERVAL 1 DAY, t, 'Asia/Tokyo') AS day, count(*) FROM e GROUP BY ALL"
+    assert read_hints(select).zone is None
+    assert read_hints(select, "WITH (zone = 'Europe/Berlin')").zone == "Europe/Berlin"
+
+
+def test_hints_without_a_zone_have_the_comment_of_earlier_releases():
+    comment = 'For its readers: {"time": "t", "order": [], "is_ranking": false, "step": null}'
+    assert ReadingHints.from_comment(comment, None) == ReadingHints("t")
+    assert ReadingHints("t").comment == comment
+
+
 def test_the_option_order_counts_before_the_query():
     assert describe_order(read_hints("FROM s ORDER BY x LIMIT 4", "WITH (order = 'x DESC')")) == "x DESC"
 
