@@ -187,7 +187,7 @@ class Assignment:
         stage.limit = self.context.pauses.limits.open(*tp)
         stage.limit.examined_before = 0  # the path of batches can look ahead
         ended_names = stage.rebuilds.list_ended_operators(snapshot)
-        stage.branches = [branch for branch in stage.branches if branch.head.name not in ended_names]
+        stage.branches = [branch for branch in stage.branches if branch.step.name not in ended_names]
         factory = self.context.factory
         tables = build_table_starter(stage, snapshot, factory.settings, factory.table_logs)
         if tables is not None:

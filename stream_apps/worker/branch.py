@@ -19,7 +19,7 @@ class Branch:
 
     Attributes:
         step: the table or view.
-        head: the operator that executes the step.
+        operator: executes the step.
         next_offset: the offset after the processed records.
         records: how many these were.
         newest_record_ms: Kafka's timestamp of the last one since it was restored.
@@ -31,7 +31,7 @@ class Branch:
     """
 
     step: Step
-    head: Operator
+    operator: Operator
     next_offset: int = 0
     records: int = 0
     dead_lettered: int = 0
@@ -44,11 +44,11 @@ class Branch:
     @property
     def is_suspended(self) -> bool:
         """Whether it is only a snapshot, which a lane continues."""
-        return type(self.head) is SuspendedOperator
+        return type(self.operator) is SuspendedOperator
 
     def process(self, flow: Flow) -> None:
         """Pass a batch to the operator, and count its records."""
-        self.head.process(flow)
+        self.operator.process(flow)
         records = flow.records
         unseen = len(records) - int(records.offset.searchsorted(self.next_offset))
         self.records += unseen
@@ -65,7 +65,7 @@ class Branch:
         if self.step.can_be_isolated and not self.is_suspended:
             if self.pause is not None and self.next_offset >= self.pause.end_offset:
                 self.pause = None
-            self.saved = replace(self, head=SuspendedOperator(self.head, components), saved=None)
+            self.saved = replace(self, operator=SuspendedOperator(self.operator, components), saved=None)
 
     def fall_back(self, pause: Pause | None, records: RecordColumns) -> "Branch":
         """Return the branch that takes its place after it has failed on some records, as after a crash."""

@@ -43,14 +43,14 @@ class GapAdvisor:
 
 
 def _is_routed_table(stage: PartitionStage, branch: Branch) -> bool:
-    return stage.plan.is_routed and any(branch.head.name == table.name for table in stage.plan.tables)
+    return stage.plan.is_routed and any(branch.step.name == table.name for table in stage.plan.tables)
 
 
 def _can_skip(stage: PartitionStage, branch: Branch) -> bool:
     """After a gap of its own, a view would send other rows than the views that send under the same names."""
     if _is_routed_table(stage, branch):  # `fluvial apply` routes the records again
         return False
-    head = branch.head
-    recipient = (head.name, stage.rebuilds.generation(head.name))
-    shares_names = head.sends_for or any(recipient in other.head.sends_for for other in stage.branches)
-    return branch.step.can_skip_records and (bool(head.shares) or not shares_names)
+    operator = branch.operator
+    recipient = (operator.name, stage.rebuilds.generation(operator.name))
+    shares_names = operator.sends_for or any(recipient in other.operator.sends_for for other in stage.branches)
+    return branch.step.can_skip_records and (bool(operator.shares) or not shares_names)

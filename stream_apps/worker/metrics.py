@@ -91,7 +91,7 @@ class WorkerMetrics:
             for metric in TOPIC_COUNTERS:
                 self._add(metric, 0, stage.plan.topic)
             for branch in stage.branches:
-                for metric, labels in branch.head.list_counters():
+                for metric, labels in branch.operator.list_counters():
                     self._add(metric, 0, *labels)
             for view in now.view_cpu_seconds:
                 self._add(metrics.VIEW_CPU, 0, view)
@@ -213,7 +213,9 @@ def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
     times = {}
     live_offset = stage.live_offset
     for branch in stage.branches:
-        if branch.head.lag_metric is metrics.VIEW_LAG:
+        if branch.operator.lag_metric is metrics.VIEW_LAG:
             has_unread = stage.is_backlog or branch.next_offset < live_offset
-            times[branch.step.name] = branch.head.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
+            times[branch.step.name] = branch.operator.dirty_since_ms or (
+                branch.newest_record_ms if has_unread else None
+            )
     return times

@@ -66,7 +66,7 @@ class PartitionState:
 
 
 def _count_erasures(stage: PartitionStage) -> int:
-    return sum(branch.head.erasures for branch in stage.branches)
+    return sum(branch.operator.erasures for branch in stage.branches)
 
 
 def start_task[T](work: Coroutine[Any, Any, T], running: set[asyncio.Task[Any]]) -> asyncio.Task[T]:

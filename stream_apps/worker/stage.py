@@ -100,14 +100,14 @@ class PartitionStage:
         # The live offset, in case all branches are suspended.
         self._read_offset = 0
         self._validated_ahead: dict[int, tuple[RecordColumns, tuple[StageBatch, list[RowError]]]] = {}
-        predecessors = {branch.step.name: branch.head for branch in former.branches} if former else {}
+        predecessors = {branch.step.name: branch.operator for branch in former.branches} if former else {}
         if branches is None:
             branches = [self.new_branch(step, predecessors.get(step.name)) for step in plan.steps]
         self.branches: list[Branch] = list(branches)
 
     def operators_of[OperatorT: Operator](self, kind: type[OperatorT]) -> list[OperatorT]:
         """Return the operators of a class, for the background tasks that belong to it."""
-        return [branch.head for branch in self.branches if isinstance(branch.head, kind)]
+        return [branch.operator for branch in self.branches if isinstance(branch.operator, kind)]
 
     def new_branch(self, step: Step, predecessor: Operator | None = None) -> Branch:
         """Return a branch with an empty state; but see `OperatorContext.predecessor`."""
@@ -174,7 +174,7 @@ class PartitionStage:
         """Continue at offset ``first``, ``lost`` offsets after `next_offset`, as the user has decided."""
         self.skipped += lost
         for branch in self.branches_before(first):
-            branch.head.skip(first - branch.next_offset)
+            branch.operator.skip(first - branch.next_offset)
             branch.skipped += first - branch.next_offset
             branch.next_offset = first
             branch.saved = None
@@ -273,12 +273,12 @@ class PartitionStage:
         flows = {}
         for offset, group in _group_by_offset(branches).items():
             unseen = _from_offset(whole.batch, offset)
-            for name in (branch.head.name for branch in group):
+            for name in (branch.step.name for branch in group):
                 batch = self.rebuilds.skip_erased(name, unseen)
                 flows[name] = Flow(records, batch, whole.log_end, whole.output, report_progress=self._end_lap)
             if self._graph is not None:
                 self._graph.process(group, flows, self.stopwatch)
-        rejections = [one for branch in branches for one in self._run_branch(branch, flows[branch.head.name])]
+        rejections = [one for branch in branches for one in self._run_branch(branch, flows[branch.step.name])]
         if whole.batch.unpacked is None:
             whole.output.dead.extend(dead_letters(records, list(self._errors_of(records, rejections))))
         elif rejections:
@@ -296,7 +296,7 @@ class PartitionStage:
             if self.stopwatch is None or not branch.step.can_be_isolated:
                 raise
             if isinstance(error, StatementInterruptedError):
-                self.stopwatch.interrupted[branch.head.name] = error.view
+                self.stopwatch.interrupted[branch.step.name] = error.view
                 pause = branch.pause
             elif can_pause(error):
                 pause = Pause.after(error, flow.records.next_offset, branch.pause)
@@ -336,7 +336,7 @@ class PartitionStage:
         # The next records would replace the rows of a view that is catching up.
         for branch in self.branches if request.reason is FlushReason.END_OF_RUN else self.live_branches():
             with isolated(branch.step.name):
-                branch.head.flush(request, output)
+                branch.operator.flush(request, output)
         return output
 
     # --- reports and checkpoints
@@ -351,7 +351,7 @@ class PartitionStage:
         """
         ledger = {}
         for branch in self.branches:
-            if (outcomes := branch.head.ledger()) is not None:
+            if (outcomes := branch.operator.ledger()) is not None:
                 ledger[branch.step.name] = {
                     "covered": branch.next_offset,
                     "records": branch.records,
@@ -371,12 +371,12 @@ class PartitionStage:
         return lags + [
             (metric, branch.step.name, value)
             for branch in self.branches
-            for metric, value in branch.head.gauges().items()
+            for metric, value in branch.operator.gauges().items()
         ]
 
     def state_bytes(self) -> int:
         """Return the approximate size of a snapshot. Safe to call while records are processed."""
-        return sum(branch.head.state_bytes() for branch in self.branches)
+        return sum(branch.operator.state_bytes() for branch in self.branches)
 
     def snapshot_buffer(self) -> SnapshotBuffer:
         """Return memory for a snapshot. Safe to call while records are processed."""
@@ -415,8 +415,8 @@ class PartitionStage:
     def save(self, branches: Sequence[Branch]) -> list[Branch]:
         """Return suspended copies of some branches that can be isolated."""
         if running := [branch for branch in branches if not branch.is_suspended]:
-            source_names = {branch.head.shares for branch in running}
-            sources = [branch for branch in self.branches if branch.head.name in source_names]
+            source_names = {branch.operator.shares for branch in running}
+            sources = [branch for branch in self.branches if branch.step.name in source_names]
             components = self.codec.encode([*sources, *running], SnapshotBuffer(0))
             for branch in running:
                 branch.save(components)
@@ -441,7 +441,7 @@ class PartitionStage:
         if USAGE in snapshot:
             self.usage.restore(snapshot[USAGE])
         missing = self.codec.restore(self.branches, snapshot, self.report_progress)
-        self.has_restored_copies = any(branch.step.source and not branch.head.shares for branch in self.branches)
+        self.has_restored_copies = any(branch.step.source and not branch.operator.shares for branch in self.branches)
         if not self.has_restored_copies:  # comparing these reads files, which a rebalance must not wait for
             self.join_views()
         return missing

@@ -35,7 +35,7 @@ class BranchCodec:
         return {branch.step.name: self._encode_branch(branch, buffer) for branch in branches}
 
     def _encode_branch(self, branch: Branch, buffer: SnapshotBuffer) -> dict[str, Any]:
-        operator = branch.head
+        operator = branch.operator
         return {
             "fingerprint": operator.fingerprint.digest,
             "generation": self._rebuilds.generation(operator.name),
@@ -62,10 +62,10 @@ class BranchCodec:
         components = {name: counts | one for name, one in self._rebuilds.current_components(snapshot).items()}
         self.left_out = select_left_out(components, {step.name for step in self._plan.steps})
         self.declarations = {name: one for name, one in snapshot.get("declared", {}).items() if name in self.left_out}
-        stored = {branch: components[branch.head.name] for branch in branches if branch.head.name in components}
+        stored = {branch: components[branch.step.name] for branch in branches if branch.step.name in components}
         for branch, component in stored.items():
             branch.next_offset = int(component["next_offset"])
-            self._rebuilds.read_events_of(branch.head.name, component.get("sends_for", ()))
+            self._rebuilds.read_events_of(branch.step.name, component.get("sends_for", ()))
         self.share_sources({branch: component["arrays"] for branch, component in stored.items()})
         for branch, component in stored.items():
             self._restore_branch(branch, component)
@@ -83,13 +83,13 @@ class BranchCodec:
             for lender, lent_arrays in lenders.items():
                 has_same_events = self._rebuilds.skip_same_events(lender.step.name, branch.step.name, offset)
                 if lender.next_offset == offset and has_same_events and are_equal(source_arrays, lent_arrays):
-                    branch.head.share(lender.head)
+                    branch.operator.share(lender.operator)
                     break
             else:
                 lenders[branch] = source_arrays
 
     def _restore_branch(self, branch: Branch, stored: Mapping[str, Any]) -> None:
-        operator = branch.head
+        operator = branch.operator
         if not operator.fingerprint.matches(stored["fingerprint"]):
             operator.check_libraries(stored["fingerprint"])
             # Its rows would have other values, but the write timestamps of the existing ones.

@@ -14,7 +14,7 @@ from fluvial.base.formats.record_batches import TICK_HEADER, header_values, null
 from fluvial.base.formats.versions import MARK, PACK
 from fluvial.base.transport.format_header import require_known_records
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.worker.operators.batch import EVENT, PARTITION_TICK, StageBatch, Unpacked, take_batch
+from fluvial.stream_apps.worker.operators.batch import EVENT, TICK, StageBatch, Unpacked, take_batch
 
 AHEAD_OF_TIME = "AheadOfTime"
 
@@ -96,8 +96,8 @@ def validate_records(
             )
             errors.append(RowError(row, "validate", AHEAD_OF_TIME, message))
             is_valid[row] = False
-    kind = np.where(tick.valid, np.uint8(PARTITION_TICK), np.uint8(EVENT))
-    batch = StageBatch(kind, records.offset, tick.values, records.key, tick.values, events)
+    kind = np.where(tick.valid, np.uint8(TICK), np.uint8(EVENT))
+    batch = StageBatch(kind, records.offset, tick.values, events)
     if errors:
         batch = take_batch(batch, np.flatnonzero(is_valid))
     first_errors = {error.row: error for error in reversed(errors)}

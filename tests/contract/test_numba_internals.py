@@ -11,7 +11,6 @@ from numba.core.cpu import CPUTargetOptions
 from fluvial.base import compiling
 from fluvial.base.compiling import (
     copy_bytes,
-    items_at,
     kernel,
     kernel_cache,
     leading_zeros,
@@ -30,7 +29,7 @@ def use_intrinsics(source, target):
     prefetch(source, 0, 0)
     store_word(target, 0, 1, load_word(source, 0, 2))
     copy_bytes(target, 9, source, 0, 3)
-    return items_at((source, target), non_negative(1)), leading_zeros(np.uint64(1))
+    return (source[non_negative(1)], target[1]), leading_zeros(np.uint64(1))
 
 
 def use_folders(monkeypatch: pytest.MonkeyPatch, *, own: Path | None, installed: Path | None) -> None:
@@ -77,9 +76,7 @@ def test_cached_kernel_runs_without_the_compiler(tmp_path: Path) -> None:
     assert outputs == ["True", "False"]
 
 
-@pytest.mark.parametrize(
-    "decorator", ["kernel", "brief_kernel", "allocating", "internal", "inlined", "inlined_method", "allocating_method"]
-)
+@pytest.mark.parametrize("decorator", ["kernel", "brief_kernel", "allocating", "internal", "inlined"])
 def test_compiler_knows_the_options(decorator: str) -> None:
     options = getattr(compiling, decorator)(increment).targetoptions
     assert "_nrt" in options

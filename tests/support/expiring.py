@@ -90,10 +90,10 @@ class ExpiringCluster(Cluster):
                 rebuilt._logs[place] = list(self._logs[place])
                 for branch in rebuilt._stages[place].branches:
                     branch.next_offset = stage.next_offset
-                    if isinstance(branch.head, TableOperator):
-                        branch.head.table = stored.table.fork()
+                    if isinstance(branch.operator, TableOperator):
+                        branch.operator.table = stored.table.fork()
                     else:
-                        branch.head.begin_with(stored.table, frozen=frozen)
+                        branch.operator.begin_with(stored.table, frozen=frozen)
                 rebuilt.restart(place)
         [view] = self.deployment.catalog.select_views("v")
         horizons = {"readings": self.list_tables()[0].history.horizon_ms}

@@ -63,7 +63,7 @@ class ViewRun(MemoryWorker):
 
     def _new_stage(self, topic, partition):
         stage = super()._new_stage(topic, partition)
-        for operator in (branch.head for branch in stage.branches if branch.step.can_be_isolated):
+        for operator in (branch.operator for branch in stage.branches if branch.step.can_be_isolated):
             for runner in operator.runners:
                 runner._compute = naming(runner.view)(runner._compute)
             operator.restore = naming(operator.view)(operator.restore)

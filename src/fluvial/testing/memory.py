@@ -289,7 +289,7 @@ class MemoryWorker:
             output = StageOutput()
             for branch in stage.branches:
                 if branch.step.name in self._views:
-                    branch.head.flush(Flush(FlushReason.END_OF_RUN), output)
+                    branch.operator.flush(Flush(FlushReason.END_OF_RUN), output)
             self._append_output(stage, output)
             has_marked |= bool(output.marks)
         return has_marked

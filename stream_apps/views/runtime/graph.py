@@ -215,11 +215,11 @@ class _BatchRun:
 
 
 def _find_table(branches: Sequence[Branch]) -> TableOperator | None:
-    return next((branch.head for branch in branches if isinstance(branch.head, TableOperator)), None)
+    return next((branch.operator for branch in branches if isinstance(branch.operator, TableOperator)), None)
 
 
 def _list_views(branches: Sequence[Branch]) -> list[ViewOperator]:
-    return [branch.head for branch in branches if isinstance(branch.head, ViewOperator)]
+    return [branch.operator for branch in branches if isinstance(branch.operator, ViewOperator)]
 
 
 def _list_runners(views: Sequence[ViewOperator]) -> dict[ViewRunner, ViewOperator]:

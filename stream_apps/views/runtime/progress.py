@@ -63,11 +63,13 @@ class ViewProgress:
 
 def list_progress(stages: "Iterable[PartitionStage]") -> list[ViewProgress]:
     """Return the progress of all views in some stages."""
-    heads = (branch.head for stage in stages for branch in stage.branches if isinstance(branch.step, ViewStep))
+    heads = (branch.operator for stage in stages for branch in stage.branches if isinstance(branch.step, ViewStep))
     return [cast("ViewOperator", head).progress for head in heads]
 
 
 def list_positions(stage: "PartitionStage") -> dict[str, ViewPosition]:
     """Return the position of each view, between two batches."""
     branches = (branch for branch in stage.branches if isinstance(branch.step, ViewStep))
-    return {one.step.name: cast("ViewOperator", one.head).progress.find_position(one.next_offset) for one in branches}
+    return {
+        one.step.name: cast("ViewOperator", one.operator).progress.find_position(one.next_offset) for one in branches
+    }

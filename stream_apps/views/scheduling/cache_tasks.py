@@ -68,7 +68,7 @@ class CacheTasks:
             await self._clean_other_folders()
 
     async def _clean_other_folders(self) -> None:
-        erasures = sum(branch.head.erasures for stage in self._context.stages.values() for branch in stage.branches)
+        erasures = sum(branch.operator.erasures for stage in self._context.stages.values() for branch in stage.branches)
         has_erased = erasures != self._erasures
         if has_erased:
             gc.collect()  # a dropped partition in a reference cycle would keep its files

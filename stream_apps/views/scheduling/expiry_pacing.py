@@ -99,5 +99,5 @@ def _list_stopped_views(stage: PartitionStage) -> list[str]:
     """Return the views of a table that are paused or left out, and that `fluvial apply` has not removed."""
     removed = {name for name, rebuild in stage.rebuilds.deployment.rebuilds.items() if rebuild.status == "removed"}
     left_out = {name for name, component in stage.codec.left_out.items() if SOURCE_HISTORY in component}
-    paused = {branch.head.name for branch in stage.branches if branch.pause}
+    paused = {branch.step.name for branch in stage.branches if branch.pause}
     return sorted(paused | (left_out - removed))

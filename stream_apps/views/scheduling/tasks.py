@@ -292,4 +292,4 @@ class ViewTasks(WorkerExtension):
 
 
 def _has_live_dirty_views(stage: PartitionStage) -> bool:
-    return not stage.is_backlog and any(branch.head.dirty_since_ms is not None for branch in stage.branches)
+    return not stage.is_backlog and any(branch.operator.dirty_since_ms is not None for branch in stage.branches)

@@ -107,7 +107,7 @@ class Lane:
     def has_caught_up(self) -> bool:
         """Whether its views have published all that the partition had when the lane began, such as a backfill."""
         for branch in self.branches:
-            ledger = branch.head.ledger() or {}
+            ledger = branch.operator.ledger() or {}
             has_old_rows = ledger.get("holds_rows") and ledger["published_before"] < max(self._first_live_offset, 1)
             if has_old_rows or branch.next_offset < self._first_live_offset:
                 return False

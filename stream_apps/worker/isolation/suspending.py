@@ -26,12 +26,12 @@ def restore_suspended(stage: PartitionStage, suspended: Sequence[Branch]) -> lis
     """Return branches that continue some snapshots. Safe to call while the stage processes records."""
     states = {}
     for snapshot in suspended:
-        branch = replace(snapshot, head=stage.new_branch(snapshot.step).head, saved=snapshot)
-        branch.head.erasures = snapshot.head.erasures
-        states[branch] = arrays_of(snapshot.head.state(SnapshotBuffer(0)))
+        branch = replace(snapshot, operator=stage.new_branch(snapshot.step).operator, saved=snapshot)
+        branch.operator.erasures = snapshot.operator.erasures
+        states[branch] = arrays_of(snapshot.operator.state(SnapshotBuffer(0)))
     stage.codec.share_sources(states)
     for branch, arrays in states.items():
-        branch.head.restore(arrays)
+        branch.operator.restore(arrays)
     return list(states)
 
 

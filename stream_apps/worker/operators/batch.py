@@ -1,38 +1,34 @@
 """The valid records of a fetch, as operators get them."""
 
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.base.formats.columnar.records import I64, EventColumns, RowError, Spans, take_columns
+from fluvial.base.formats.columnar.records import I64, EventColumns, RowError, take_columns
 
 if TYPE_CHECKING:
     from fluvial.base.formats.packs import PackedRecords
 
-# Kinds of records; `FILTERED` are events that the pipeline's `where` drops.
-EVENT, PARTITION_TICK, KEYED_TICK, FILTERED = 0, 1, 2, 3
+# Kinds of records: `TICK` are marks, and the ticks in old topics; `FILTERED` are erased events.
+EVENT, TICK, FILTERED = 0, 1, 2
 
 
 @dataclass(frozen=True, slots=True)
 class StageBatch:
-    """The events and ticks of one partition between two offsets, without bad records.
+    """The events and marks of one partition between two offsets, without bad records.
 
-    ``kind`` uint8[n] (`EVENT` …), ``offset``, ``tick`` (its time, epoch ms; 0 for events), ``record_key``,
-    ``upstream`` (the tick's upstream partition or −1); ``events`` has a row per record (zeros for ticks). ``shared``
-    has what one pipeline has computed from them and the next may need too; a copy with other records starts without it.
+    ``kind`` uint8[n] (`EVENT` …), ``offset``, ``tick`` (the time in its header, epoch ms; 0 for events); ``events`` has a row
+    per record (zeros for marks).
     In a task topic, the events are packs, and ``unpacked`` has the contents of the whole fetch.
     """
 
     kind: NDArray[np.uint8]
     offset: I64
     tick: I64
-    record_key: Spans
-    upstream: I64
     events: EventColumns
     unpacked: "Unpacked | None" = None
-    shared: dict[tuple[Any, ...], Any] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __len__(self) -> int:
         return len(self.offset)
@@ -62,7 +58,5 @@ def take_batch(batch: StageBatch, rows: I64) -> StageBatch:
         kind=batch.kind[rows],
         offset=batch.offset[rows],
         tick=batch.tick[rows],
-        record_key=batch.record_key.take(rows),
-        upstream=batch.upstream[rows],
         events=EventColumns(columns, batch.events.ok[rows], ()),
     )

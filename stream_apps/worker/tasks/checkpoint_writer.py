@@ -197,7 +197,7 @@ class CheckpointWriter:
                 if state.broken:
                     return
                 covers = state.stage.next_offset
-                erasures = sum(branch.head.erasures for branch in state.stage.branches)
+                erasures = sum(branch.operator.erasures for branch in state.stage.branches)
                 since = time.perf_counter()
                 snapshot, more = await asyncio.to_thread(self._timed, state.stage.state, buffer)
                 snapshot["topic_id"] = state.topic_id
@@ -243,7 +243,7 @@ class CheckpointWriter:
 
 def _postpone(state: PartitionState, now: float) -> bool:
     """Put off the regular checkpoint of a partition if that saves uploads, and return whether it does."""
-    if not any(branch.head.has_temporary_files for branch in state.stage.branches) or state.has_new_erasures:
+    if not any(branch.operator.has_temporary_files for branch in state.stage.branches) or state.has_new_erasures:
         return False
     if state.postponed_since is None:
         state.postponed_since = now

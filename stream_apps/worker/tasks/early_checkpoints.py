@@ -48,4 +48,4 @@ def _list_running_rebuilds(deployment: DeploymentRecord) -> set[tuple[str, int]]
 
 
 def _is_idle(stage: PartitionStage) -> bool:
-    return not stage.is_backlog and all(branch.head.dirty_since_ms is None for branch in stage.branches)
+    return not stage.is_backlog and all(branch.operator.dirty_since_ms is None for branch in stage.branches)

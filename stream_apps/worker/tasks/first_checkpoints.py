@@ -23,7 +23,7 @@ def list_new_steps(stage: PartitionStage, snapshot: Mapping[str, Any] | None) ->
     return frozenset(
         branch.step.name
         for branch in stage.branches
-        if branch.head.name not in known_names and branch.step.name not in rebuilds
+        if branch.step.name not in known_names and branch.step.name not in rebuilds
     )
 
 

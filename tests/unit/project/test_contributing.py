@@ -96,7 +96,7 @@ class Tour:
         self.deployment = self.worker.deployment
         self.lines = []
         for stage in self.worker.stages.values():
-            for number, runner in find_stateful_runners(stage.branches[-1].head.runners[-1].dataflow).items():
+            for number, runner in find_stateful_runners(stage.branches[-1].operator.runners[-1].dataflow).items():
                 runner.refresh = self._trace_node(number, runner.refresh)
 
     def describe_plan(self):

@@ -120,7 +120,7 @@ def _valid(array: pa.Array) -> Mask:
 
 
 def _longs(column: pa.ChunkedArray) -> I64:
-    # A copy: for Arrow's read-only memory, numba would compile the kernels of the windows a second time.
+    # A copy: for Arrow's read-only memory, numba would compile kernels a second time.
     values: I64 = np.array(column.to_numpy(), np.int64)
     return values
 

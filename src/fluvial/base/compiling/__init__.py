@@ -37,10 +37,6 @@ allocating = _with_cache(njit(_nrt=True, **_OPTIONS))
 internal = njit(_nrt=False, no_cpython_wrapper=True, **_OPTIONS)
 # The same for small functions in inner loops, where passing arguments would take most of the time.
 inlined = njit(_nrt=False, no_cpython_wrapper=True, forceinline=True, **_OPTIONS)
-# For the methods of aggregates. A division by zero gives infinity or NaN, as in numpy, and does not stop the worker.
-_METHOD_OPTIONS: dict[str, Any] = {"no_cpython_wrapper": True, "forceinline": True, "error_model": "numpy", **_OPTIONS}
-inlined_method = njit(_nrt=False, **_METHOD_OPTIONS)
-allocating_method = njit(_nrt=True, **_METHOD_OPTIONS)
 
 
 def _address(context: Any, builder: Any, signature: Any, args: Any, bits: int) -> Any:
@@ -147,20 +143,6 @@ def copy_memory(typingctx, target, source, length):
         return context.get_dummy_value()
 
     return types.void(types.int64, types.int64, types.int64), codegen
-
-
-@intrinsic
-def items_at(typingctx, arrays, index):
-    """Return the tuple of one item from each of a tuple of contiguous arrays, which may have different types."""
-    items = types.BaseTuple.from_types([array.dtype for array in arrays])
-
-    def codegen(context, builder, signature, args):
-        values = []
-        for kind, value in zip(arrays, cgutils.unpack_tuple(builder, args[0], len(arrays)), strict=True):
-            values.append(builder.load(builder.gep(context.make_array(kind)(context, builder, value).data, [args[1]])))
-        return context.make_tuple(builder, items, values)
-
-    return (items(arrays, types.int64), codegen) if all(map(_is_flat, arrays)) else None
 
 
 @intrinsic

@@ -33,7 +33,7 @@ from fluvial.paths import cache_dir, list_source_files, private_folder
 # Files with kernels contain this text.
 KERNEL_IMPORT = b"fluvial.base.compiling import"
 # Files without kernels whose constants or intrinsics are compiled into kernels.
-INCLUDED_FILES = ("compiling/__init__.py", "engine/layout.py", "operators/batch.py")
+INCLUDED_FILES = ("compiling/__init__.py",)
 # The number of most recently used cache folders that are not deleted.
 RETAINED_FOLDERS = 8
 LOCK_FILE = ".in-use"

@@ -449,10 +449,10 @@ def _parse(
     return row, -1
 
 
-# A tick is a record with a null value and the first of these headers (a time, epoch ms); in rekeyed topics also the second.
+# A mark is a record with a null value and the first of these headers (a time, epoch ms); in shuffle topics also the second.
+# Old topics have such records with other times, the ticks, which readers skip.
 TICK_HEADER = "fluvial-tick"
 UPSTREAM_HEADER = "fluvial-upstream"
-GENERATION_HEADER = "fluvial-generation"
 
 
 def header_value(records: RecordColumns, row: int, name: str) -> bytes | None:
@@ -488,7 +488,7 @@ def all_headers(records: RecordColumns, row: int) -> list[tuple[str, bytes | Non
 
 
 def null_value_longs(records: RecordColumns, name: str) -> Longs:
-    """Return for every record with a null value the decimal number in a header, such as the time of a tick.
+    """Return for every record with a null value the decimal number in a header, such as the epoch of a mark.
 
     Not valid where the value is not null, or where the header is missing or not a decimal int64.
     """

@@ -102,7 +102,7 @@ class SeedWriter:
                         state["components"][name]["arrays"] |= arrays
                     await store.write(publisher, place, stage.next_offset, state)
                     for branch in stage.branches:
-                        offsets.setdefault(branch.head.name, []).append(branch.next_offset)
+                        offsets.setdefault(branch.step.name, []).append(branch.next_offset)
 
         asyncio.run(write())
         return offsets
@@ -532,14 +532,14 @@ class TableSeeding:
             self._continue_views(stage, table_operator, self._running)
             return stage
         for branch in stage.branches:
-            if not isinstance(branch.head, ViewOperator):
+            if not isinstance(branch.operator, ViewOperator):
                 continue
-            if (fork := forks[branch.head.name].get(stage.partition)) is not None:
-                branch.head.begin_with(self._former.open(fork))
+            if (fork := forks[branch.step.name].get(stage.partition)) is not None:
+                branch.operator.begin_with(self._former.open(fork))
                 branch.next_offset = fork.next_offset
             else:
-                self._begin_view(branch.head, partition.table, {})
-                branch.head.share(table_operator)
+                self._begin_view(branch.operator, partition.table, {})
+                branch.operator.share(table_operator)
         return stage
 
     def _begin_view(self, operator: ViewOperator, table: StoredTable, running: Mapping[str, Arrays]) -> None:
@@ -565,6 +565,6 @@ class TableSeeding:
             for view in views:
                 self._begin_view(view, table, running.select_states(view.name, place))
         for branch in stage.branches:
-            if branch.head is not table_operator:
-                branch.head.share(lender)
+            if branch.operator is not table_operator:
+                branch.operator.share(lender)
                 branch.next_offset = start.offset

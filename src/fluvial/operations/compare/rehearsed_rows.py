@@ -56,7 +56,7 @@ class _LocalSeeds(SeedWriter):
                 name: one | {"arrays": arrays_of(one["arrays"])} for name, one in state["components"].items()
             }
             for branch in stage.branches:
-                offsets.setdefault(branch.head.name, []).append(branch.next_offset)
+                offsets.setdefault(branch.step.name, []).append(branch.next_offset)
         return offsets
 
 

@@ -86,9 +86,9 @@ class GraphRun(ViewRun):
                 branch = stage.new_branch(step)
                 if component := stage.state()["components"].get("base"):
                     table = next((operator.table for operator in stage.operators_of(TableOperator)), None)
-                    branch.head.begin_with(table, split_runners(base, topic, 0, component["arrays"]))
+                    branch.operator.begin_with(table, split_runners(base, topic, 0, component["arrays"]))
                     branch.next_offset = component["next_offset"]
-                    assert not any(runner.dataflow.is_backfilling for runner in branch.head.runners)
+                    assert not any(runner.dataflow.is_backfilling for runner in branch.operator.runners)
                 stage.branches.append(branch)
 
     def count_copies(self):
@@ -196,7 +196,7 @@ def test_views_that_return_together_copy_no_runner(monkeypatch):
     stage.with_branches(returned).join_views()
     monkeypatch.delattr(ViewRunner, "copy_for")
     stage.join_views()
-    assert all(branch.head.shares for branch in returned)
+    assert all(branch.operator.shares for branch in returned)
 
 
 @pytest.mark.parametrize("error_type", [MemoryError, ViewMemoryError])
@@ -205,7 +205,7 @@ def test_failed_view_frees_its_state_at_once(error_type, monkeypatch):
     stage.stopwatch = Stopwatch(Clients())
     # `ViewRun` has wrapped the methods of the first operator, which makes cycles.
     suspend(stage, find_branches(stage, "reader"))
-    operator = weakref.ref(resume(stage, find_branches(stage, "reader"))[0].head)
+    operator = weakref.ref(resume(stage, find_branches(stage, "reader"))[0].operator)
 
     def fail(*_):
         raise error_type("out of memory")

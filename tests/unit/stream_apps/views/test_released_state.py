@@ -173,7 +173,7 @@ def test_a_copy_becomes_the_table_if_its_records_are_gone(name, log, monkeypatch
             while worker.dead_letters:
                 differing = re.search(r"other values in (.*?)\. ", worker.dead_letters.pop()["error_message"])[1]
                 assert set(differing.split(", ")).isdisjoint(worker.view.fields_of(place[0]))
-            table, view = (branch.head for branch in stage.branches)
+            table, view = (branch.operator for branch in stage.branches)
             assert not table.table.history.missing_records
             # The erasure names this column, and 0.3 has ignored it in a view that does not read it.
             assert view.shares or "meter" not in worker.view.fields_of(table.table.declared.name)

@@ -124,7 +124,7 @@ class Partition:
         self.before_roots = None
         rows = self.count_rows("other")
         await self.run_until(lambda: self.count_rows("roots") == self.count_rows("reader") == rows)
-        await self.run_until(lambda: all(branch.head.shares for branch in self.state.stage.branches[1:]))
+        await self.run_until(lambda: all(branch.operator.shares for branch in self.state.stage.branches[1:]))
         stage = self.stages.new("sales")
         assert self.results == list_results(self.worker.path.encode(stage, stage.process(fetch(stage, self.log))))
 
@@ -260,9 +260,9 @@ async def test_a_view_that_was_suspended_in_the_checkpoint_shares_its_table_agai
         "fluvial.stream_apps.worker.stage_state.are_equal", return_value=False
     ):  # a lane writes other files
         state.stage = partition.stages.restart(state.stage)
-    assert not any(branch.head.shares for branch in state.stage.branches)
+    assert not any(branch.operator.shares for branch in state.stage.branches)
     await partition.worker.flusher.flush_if_due(state)
-    assert all(branch.head.shares for branch in state.stage.branches[1:])
+    assert all(branch.operator.shares for branch in state.stage.branches[1:])
 
 
 def test_loading_a_kernel_does_not_advance_a_simulated_clock():

@@ -178,7 +178,7 @@ def test_commands_wait_for_a_postponed_checkpoint() -> None:
 
 async def test_sorted_backlog_does_not_postpone_the_checkpoint_of_an_erasure() -> None:
     state = partition()
-    state.stage.branches = [Mock(head=Mock(has_temporary_files=True, erasures=1))]
+    state.stage.branches = [Mock(operator=Mock(has_temporary_files=True, erasures=1))]
     writer = Mock(_last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
     writer.context.list_states.return_value = [state]
     writer.context.clients.clock.return_value = 0
@@ -188,7 +188,7 @@ async def test_sorted_backlog_does_not_postpone_the_checkpoint_of_an_erasure() -
 
 async def test_checkpoint_waits_for_the_end_of_a_sorted_backlog_but_not_for_ever() -> None:
     sorting, other = partition(), partition()
-    sorting.stage.branches = [Mock(head=Mock(has_temporary_files=True, erasures=0))]
+    sorting.stage.branches = [Mock(operator=Mock(has_temporary_files=True, erasures=0))]
     writer = Mock(_last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
     writer.context.list_states.return_value = [sorting, other]
     for now, expected in ((0, [other]), (60, [other]), (MAX_POSTPONED_SECONDS, [sorting, other])):

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from fluvial.base.compiling import kernel, non_negative
-from fluvial.base.formats.columnar.columns import longs, read_only, repeat_text
+from fluvial.base.formats.columnar.columns import read_only, repeat_text
 from fluvial.base.formats.columnar.records import I64, U8, Column, Longs, Spans
 from fluvial.base.formats.columnar.strings import joined
 
@@ -25,15 +25,6 @@ def record_keys(columns: Mapping[str, Column], key: Sequence[str]) -> Spans:
     """Return the record key of each row. It is never null, because Kafka would then choose any partition."""
     keys = joined(key_spans(columns, key))
     return Spans(keys.buffer, keys.start, np.maximum(keys.length, 0))
-
-
-def parse_integers(digits: Spans) -> Longs:
-    """Return the integers of a key field from `key_spans`."""
-    places = np.arange(_DIGITS)
-    is_digit = places < digits.length[:, None]
-    padded = np.zeros((len(digits), _DIGITS), np.uint8)
-    padded[is_digit] = digits.buffer[(digits.start[:, None] + places)[is_digit]]
-    return longs(padded.view(f"S{_DIGITS}").ravel().astype(np.int64))
 
 
 def as_key_text(column: Column) -> Spans:

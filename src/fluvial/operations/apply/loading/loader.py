@@ -206,7 +206,7 @@ class _TableReplay:
 
     def __init__(self, stage: PartitionStage) -> None:
         self.stage = stage
-        [branch] = (branch for branch in stage.branches if isinstance(branch.head, TableOperator))
+        [branch] = (branch for branch in stage.branches if isinstance(branch.operator, TableOperator))
         self._first_offset = branch.next_offset
         self._removals: list[tuple[TableUpdate, int]] = []
         [self._operator] = stage.operators_of(TableOperator)

@@ -141,7 +141,7 @@ class StateMover:
         return _Operators(stages)
 
     def _run_pass(self, old: _Operators, *, is_settled: bool) -> _Draft:
-        if any(branch.head.erasures for stage in old.stages.values() for branch in stage.branches):
+        if any(branch.operator.erasures for stage in old.stages.values() for branch in stage.branches):
             self._draft = None
         while True:
             try:
@@ -273,12 +273,12 @@ def _add_counts(source: PartitionStage, heir: PartitionStage) -> None:
     heir.ticks += source.ticks
     heir.dead_lettered += source.dead_lettered
     heir.skipped += source.skipped
-    former_branches = {branch.head.name: branch for branch in source.branches}
+    former_branches = {branch.step.name: branch for branch in source.branches}
     for branch in heir.branches:
-        former = former_branches[branch.head.name]
+        former = former_branches[branch.step.name]
         branch.records += former.records
         branch.moved += former.records
         branch.dead_lettered += former.dead_lettered
         branch.skipped += former.skipped
-        if isinstance(branch.head, ViewOperator) and isinstance(former.head, ViewOperator):
-            branch.head.counts += former.head.counts
+        if isinstance(branch.operator, ViewOperator) and isinstance(former.operator, ViewOperator):
+            branch.operator.counts += former.operator.counts

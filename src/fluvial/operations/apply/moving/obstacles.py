@@ -19,7 +19,7 @@ def list_stage_obstacles(stage: PartitionStage) -> Iterator[str]:
         if SOURCE_HISTORY in component and not is_removed:
             yield f"view {name} has a state, but is left out; declare it again, or let `fluvial apply` remove it"
     for branch in stage.branches:
-        head = branch.head
+        head = branch.operator
         if isinstance(head, TableOperator) and head.rescued_states:
             yield f"the views of table {head.table.declared.name} have lost their state; let `fluvial apply` rebuild them"
         has_caught_up = branch.next_offset == stage.next_offset == stage.live_offset

@@ -63,7 +63,7 @@ class Settler:
     def append(self, topic: str, partition: int, records: Sequence[ProducerRecord], time_ms: int) -> None:
         """Process records that no real log has, with one broker time. The partition must have replayed its tail."""
         stage = self.stages[topic, partition]
-        if behind := [branch.head.name for branch in stage.branches_before(stage.live_offset)]:
+        if behind := [branch.step.name for branch in stage.branches_before(stage.live_offset)]:
             raise CheckpointError(
                 f"{', '.join(behind)} has not read all records of {topic}[{partition}]", hint="let the workers catch up"
             )
@@ -96,7 +96,7 @@ class Settler:
     def keep_steps(self, names: Collection[str]) -> None:
         """Drop all other tables and views."""
         for stage in self.stages.values():
-            stage.branches = [branch for branch in stage.branches if branch.head.name in names]
+            stage.branches = [branch for branch in stage.branches if branch.step.name in names]
         self.stages = {place: stage for place, stage in self.stages.items() if stage.branches}
 
     def expire(self, topic: str, partition: int, horizon_ms: int) -> None:

@@ -43,7 +43,7 @@ class Worker(MemoryWorker):
 
     def list_forks(self) -> set[str]:
         branches = [branch for stage in self._stages.values() for branch in stage.branches]
-        return {branch.head.name for branch in branches if branch.step.source and not branch.head.shares}
+        return {branch.operator.name for branch in branches if branch.step.source and not branch.operator.shares}
 
     def checkpoint_bytes(self) -> bytes:
         states = [

@@ -121,7 +121,7 @@ def replay(run, place, batch_records):
         output = stage.process(columns_of(*place, records, first + len(records)))
         published += [(changes.offset, changes.rows.to_pylist()) for changes in output.changes]
         sent += [record for records in output.plain for record in records._records]
-        has_sorted |= any(branch.head.has_temporary_files for branch in stage.branches)
+        has_sorted |= any(branch.operator.has_temporary_files for branch in stage.branches)
         state = stage.state()
         stage = run._new_stage(*place)
         stage.restore(state)
@@ -136,7 +136,7 @@ def test_output_does_not_depend_on_fetches_and_restarts(name):
     run.publish(records, 0, None)
     run.catch_up()
     assert_same_rows(run.rows["v"].values(), rows_by_sql(view, records))
-    assert not any(branch.head.has_temporary_files for stage in run._stages.values() for branch in stage.branches)
+    assert not any(branch.operator.has_temporary_files for stage in run._stages.values() for branch in stage.branches)
     replays = {place: replay(run, place, 7) for place in run._stages}
     assert any(has_sorted for _, has_sorted in replays.values())
     for place, (output, _) in replays.items():
