@@ -12,7 +12,7 @@ from confluent_kafka import OFFSET_END, TopicPartition
 
 from fluvial.base.transport.admin import admin_client
 from fluvial.settings import Settings
-from support.old_releases import RELEASE_0_4, RELEASE_0_5, RELEASE_0_6
+from support.old_releases import RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6
 from support.trials import tolls
 from support.trials.convergence import Size
 from support.trials.report import RECORD, ROOT, SEED
@@ -25,9 +25,8 @@ from releases import other_release
 
 pytestmark = [pytest.mark.faults, pytest.mark.integration, pytest.mark.trial]
 
-RELEASE_0_3 = "241407b9"
 # The last commits of versions 0.1 to 0.6.
-ALL_RELEASES = ["2a48da6", "2e3831ee", RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6]
+ALL_RELEASES = [RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6]
 RELEASES = [os.environ["FROM"]] if os.environ.get("FROM") else ALL_RELEASES
 SIZE = Size(history=300, hours=30, seconds=4.0, kills=0, workers=2, partitions=2, converge_seconds=300.0)
 

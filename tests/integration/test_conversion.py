@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import subprocess
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -21,10 +22,12 @@ from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from support import old_releases
 from support.commands import Commands, environment
 from support.deployment import separate_deployment
 from support.old_releases import RELEASE_0_6, install_release, started_release
 from support.settings import configured
+from support.trials.upgrade import old_environment
 from support.view_deployments import ViewDeployment
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -113,7 +116,8 @@ def publish_posts(views, seconds):
 
 
 def publish_all(views, seconds):
-    publish_readings(views, "pulses", seconds)
+    if "pulses" in views.catalog.tables:
+        publish_readings(views, "pulses", seconds)
     if "iot_readings" in views.catalog.tables:
         publish_readings(views, "iot_readings", seconds)
         publish_posts(views, seconds)
@@ -288,3 +292,22 @@ def test_outdated_rows_are_refused_and_a_pipeline_without_a_view_is_converted_la
         declare(PIPELINES)
         assert "Converted." in run("apply", "--yes").out
         assert find_differences(views) == {}
+
+
+@pytest.mark.trial
+@pytest.mark.parametrize("minor", range(1, 6), ids="0.{}".format)
+def test_shipped_results_of_earlier_releases_continue_without_their_events(cluster_settings, tmp_path, minor):
+    program = install_release(getattr(old_releases, f"RELEASE_0_{minor}")).with_name("fluvial")
+    cluster = configured(cluster_settings, kafka={"partitions": 2}, cassandra={"bulk_load": False})
+    with separate_deployment(cluster, "convert") as settings:
+        run_old = partial(subprocess.run, env=old_environment(settings), cwd=tmp_path, check=True)
+        run_old([program, "init", "--quiet"])
+        with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
+            views = ViewDeployment(settings, Commands(environment(settings), tmp_path), session)
+            publish_all(views, range(0, 210, 3))
+            with expiring_earlier_events(views):
+                publish_all(views, range(210, 225, 3))
+                run_old([program, "run", "--until-caught-up"])
+            publish_all(views, range(225, 300, 3))
+            assert "sensor_minute_carried" in views.commands.run("apply", "--accept-data-loss").out
+            assert find_differences(views) == {}

@@ -15,6 +15,9 @@ from support.commands import Commands
 from support.forked import Process
 from support.interpreters import find_python
 
+RELEASE_0_1 = "2a48da6"
+RELEASE_0_2 = "2e3831ee"
+RELEASE_0_3 = "241407b9"
 RELEASE_0_4 = "8f177c67"
 RELEASE_0_5 = "c32cb563"
 RELEASE_0_6 = "5b494b0b"

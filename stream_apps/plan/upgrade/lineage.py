@@ -31,7 +31,7 @@ def _trace_query(query: Tree, definitions: Mapping[str, Tree]) -> dict[str, Tree
         candidates = (one for alias, one in sources if name in one and qualifiers[-1:] in ([], [alias]))
         return next(candidates, {}).get(name)
 
-    columns = {}
+    columns: dict[str, Tree] = {}
     for item in query["select_list"]:
         if item["class"] == "STAR":
             if len(sources) != 1 or not sources[0][1] or any(map(item.get, ("replace_list", "rename_list", "expr"))):
