@@ -19,7 +19,19 @@ pytestmark = pytest.mark.trial
 #: A bug must be detected within this number of suitable runs.
 MAX_RUNS = 40
 # Only the order of the runs depends on these, which are known to show a bug.
-FIRST_TRIED_SEEDS = {}
+FIRST_TRIED_SEEDS = {
+    "commit before the write": 2,
+    "acknowledgement on exception": 2,
+    "wall clock write timestamp": 5,
+    "row of a zombie is not stamped": 11,
+    "out of order acknowledgement": 8,
+    "dropped delivery report": 12,
+    "checkpoint of what is not published": 2,
+    "positions from committed offsets": 5,
+    "table not restored": 2,
+    "later state with an earlier offset": 6,
+    "deletion without its timestamp": 2,
+}
 
 
 def triggering_plans(name: str) -> Iterator[Plan]:
@@ -62,6 +74,8 @@ class UnrepairedSimulation(Simulation):
 
 def run_unrepaired(seed: int, consistency: int) -> Simulation:
     plan = replace(draw_plan(seed), faults=(), replica_conditions=ReplicaConditions(lost=0.4), topology="sessions")
+    # With many rows, every replica would lack one.
+    plan = replace(plan, messages=plan.messages[:4])
     simulation = simulated(plan, kind=UnrepairedSimulation, consistency=consistency)
     simulation.run()
     assert simulation.stuck is None
