@@ -64,21 +64,28 @@ def check_page(settings: Settings, folder: Path) -> None:
         page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
         page.on("pageerror", lambda error: errors.append(str(error)))
         catalog = load_catalog(settings)
+        # The rows of fixed data expire one day. The audit checks whether that day has come.
         expiring = [view.name for view in catalog.views if view.declared.retention_ms]
-        _visit_views(page, url, [view.name for view in catalog.views], expiring)
+        # An alert view only has rows while one of its alerts fires.
+        resolved = [view.name for view in catalog.views if view.declared.alert and _is_empty(url, view.name)]
+        _visit_views(page, url, [view.name for view in catalog.views], expiring, resolved)
         browser.close()
     assert errors == []
 
 
-def _visit_views(page: Page, url: str, tables: list[str], expiring: list[str]) -> None:
+def _is_empty(url: str, view: str) -> bool:
+    return not httpx.post(f"{url}/v1/sql", json={"sql": f"FROM {view} LIMIT 1"}, timeout=60).json()["rows"]
+
+
+def _visit_views(page: Page, url: str, tables: list[str], expiring: list[str], resolved: list[str]) -> None:
+    may_be_empty = {*expiring, *resolved}
     page.goto(f"{url}/?view=status")
     expect(page.locator(".node")).to_have_count(len(httpx.get(f"{url}/v1/declaration").json()["graph"]))
     for table in tables:
         page.locator(".node").get_by_role("link", name=table, exact=True).first.click()
-        # The rows of fixed data expire one day. The audit checks whether that day has come.
-        shown = ".answer th" if table in expiring else SHOWN
+        shown = ".answer th" if table in may_be_empty else SHOWN
         page.locator(f"{shown}, .state.failed, .state.empty").first.wait_for()
-        unexpected = ".state.failed" if table in expiring else ".state.failed, .state.empty"
+        unexpected = ".state.failed" if table in may_be_empty else ".state.failed, .state.empty"
         assert page.locator(unexpected).all_text_contents() == [], table
         assert overflow_px(page) == 0, table
         page.get_by_role("navigation").get_by_role("link", name="Status").click()
@@ -87,6 +94,6 @@ def _visit_views(page: Page, url: str, tables: list[str], expiring: list[str]) -
     entries = page.locator(".schema summary")
     entries.first.wait_for()
     names = entries.all_text_contents()
-    entries.nth(names.index(min(names))).click()
+    entries.nth(names.index(min(set(names).difference(resolved)))).click()
     page.get_by_role("link", name="Show some rows").first.click()
     page.locator(".result tbody tr").first.wait_for()
