@@ -61,11 +61,6 @@ class FileRemover:
         self._known_groups: KnownGroups = {}
         self._links = defaultdict[int, LinkedNames](LinkedNames)
 
-    @property
-    def has_candidates(self) -> bool:
-        """Whether it knows files that may be unused."""
-        return any(self._candidates.values())
-
     def add_candidates(self, partition: int, names: Iterable[str]) -> None:
         """Let the next sweep examine some files."""
         storage = self._storage

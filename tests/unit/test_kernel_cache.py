@@ -51,7 +51,7 @@ def modules_compiled_into(source: str) -> set[str]:
 
 def test_digest_covers_kernels_in_the_package_and_in_its_linked_folders() -> None:
     names = {file.name for file in kernel_sources()}
-    assert {"__init__.py", "fold.py", "layout.py", "record_batches.py", "row_kernels.py"} <= names
+    assert {"__init__.py", "kernels.py", "record_batches.py", "row_kernels.py"} <= names
 
 
 def test_constant_from_another_module_is_noticed() -> None:
@@ -63,7 +63,7 @@ def test_constant_from_another_module_is_noticed() -> None:
 def test_kernels_use_only_what_the_digest_covers() -> None:
     covered = {file.resolve() for file in kernel_sources()}
     used = {(file.name, module) for file in covered for module in modules_compiled_into(file.read_text())}
-    assert ("fold.py", "fluvial.base.compiling") in used
+    assert ("kernels.py", "fluvial.base.compiling") in used
     assert {pair for pair in used if Path(find_spec(pair[1]).origin).resolve() not in covered} == set()
 
 

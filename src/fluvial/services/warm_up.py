@@ -20,6 +20,7 @@ from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import DatumWriter, StaticSchemas, load_schema
 from fluvial.base.formats.columnar.columns import repeat_text, spans_from_strings
 from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.base.formats.record_batches import TICK_HEADER, header_value
 from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.fetch import compile_kernels
 from fluvial.base.transport.gapless import compile_partitioner
@@ -168,7 +169,8 @@ def compile_views(settings: WorkerSettings | None = None) -> None:
     for mark in stage.flush(Flush(FlushReason.END_OF_RUN)).marks:
         record = PlainRecord(stage.next_offset, 0, mark.key, None, tuple(mark.headers))
         records = columns_of(plan.topic, 0, [record], record.offset + 1)
-        # Fetched records are writable, for which the search of headers is compiled separately.
+        # The search of headers is compiled separately for read-only records like these, and for fetched ones.
+        header_value(records, 0, TICK_HEADER)
         values = dataclasses.replace(records.value, buffer=records.value.buffer.copy())
         encode_output(stage.process(dataclasses.replace(records, value=values)), plan, _sample_writers(catalog))
 
