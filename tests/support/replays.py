@@ -15,8 +15,7 @@ def replay(worker, deployment, place, cuts):
     for begin, end in pairwise([0, *cuts, len(log)]):
         output = stage.process(columns_of(*place, log[begin:end], end))
         output.marks.clear()  # when a worker asks for a refresh is its own choice; the log decides where it happens
-        partitions = dict.fromkeys(deployment.plans, worker._partitions)
-        for part in encode_output(output, stage.plan, deployment.writers, partitions):
+        for part in encode_output(output, stage.plan, deployment.writers):
             published.setdefault(part.topic, []).extend(
                 part.values.tolist() if isinstance(part, EncodedColumns) else part.records
             )

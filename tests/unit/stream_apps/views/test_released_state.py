@@ -60,7 +60,7 @@ THRESHOLDS = {
     "storage.portions.ROWS_PER_REFRESH": 400_000,
     "nodes.recomputing.READS_PER_CHANGE": 4,
     "nodes.recomputing.STATEMENTS_PER_REFRESH": 200,
-    "nodes.reducing.MIN_FILTERED_ROWS": 8_192,
+    "nodes.reducing.MIN_FOLDED_ROWS": 8_192,
     "nodes.top_n.MIN_SAVING": 4,
     "nodes.top_n.SPARE_ROWS": 500,
     "messages.shuffle.PIECE_BYTES": 512 << 10,
