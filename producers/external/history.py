@@ -98,7 +98,7 @@ class CopyHistory:
         """Return a history from its JSON."""
         values: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in stored.items()}
         values["declarations"] = tuple(CopyDeclaration(**declared) for declared in stored["declarations"])
-        values.pop("former_earliest_ms", None)  # releases up to 0.6 have stored it
+        values.pop("former_earliest_ms", None)  # older records have it
         return cls(**values)
 
     def first_offset(self, partition: int) -> int:

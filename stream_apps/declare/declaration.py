@@ -112,6 +112,15 @@ class Declaration(metaclass=CheckedArguments):
         return self.parsed[0] if self.parsed and self.parsed[1] == (self.tables, self.views, self.macros) else None
 
     @property
+    def names(self) -> list[str]:
+        """The names of its tables and views, however they are written."""
+        return [
+            *(one.name for one in self.tables),
+            *(one.name for one in self.views),
+            *(one.name for one in self.pipelines),
+        ]
+
+    @property
     def needs_translation(self) -> bool:
         """Whether it has parts that must become SQL before they are planned."""
         return bool(self.pipelines or self.alerts or self.lookups)

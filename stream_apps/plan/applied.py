@@ -91,11 +91,9 @@ def describe_declarations(settings: Settings, catalog: Catalog) -> AppliedDeclar
     Raises:
         PipelineError: a statement has no text that could be stored.
     """
-    for statement in (
-        own for one in catalog.declarations if not one.sql for own in (*one.tables, *one.views, *one.macros)
-    ):
+    if names := [name for declaration in catalog.declarations if not declaration.sql for name in declaration.names]:
         raise PipelineError(
-            f"{statement.name} cannot be deployed, because its declaration does not have its SQL text",
+            f"{names[0]} cannot be deployed, because its declaration does not have its SQL text",
             hint="use the result of Declaration.from_sql unchanged, beside a separate Declaration for everything else",
         )
     topics, schemas = list_topics(catalog)

@@ -21,7 +21,6 @@ from fluvial.stream_apps.plan.planner import GRAPH_PASSES
 from fluvial.stream_apps.plan.plans import TopicPlan, plan_topics
 from fluvial.stream_apps.plan.results import ResultTable
 from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
-from fluvial.stream_apps.plan.views.result_table import ViewResult
 
 Role = Literal["events", "rekeyed", "results", "alerts", "dead-letter"]
 
@@ -197,7 +196,7 @@ class Catalog:
     @cached_property
     def results(self) -> Mapping[str, ResultTable]:
         """The tables of all views, by name."""
-        return {view.name: ViewResult(view) for view in self.views}
+        return {view.name: ResultTable(view) for view in self.views}
 
     @cached_property
     def alert_sources(self) -> Mapping[str, str]:

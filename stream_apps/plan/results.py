@@ -1,20 +1,26 @@
-"""The interface through which shared code sees the table of a view."""
+"""The result table of a view."""
 
-from abc import ABC, abstractmethod
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from functools import cached_property
+from typing import Any
 
-from fluvial.base.formats.columnar.records import I64, Column, EventColumns
+from fluvial.base.formats.columnar.records import I64, Column, EventColumns, take
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.formats.row_versions import generation_of, offset_of
+from fluvial.base.results.expiry import compute_expiries
+from fluvial.base.results.layout import CATALOGUED_MS, EXACT
 from fluvial.stream_apps.declare.tables import Table
+from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:
     """The table that the rows of a view need: the CQL type of each column, and the keys in order.
 
-    ``note`` is a sentence that readers need in its comment. With ``owns_comment``, it is the whole comment,
-    apart from ``hints``: a further sentence for readers, which can change while the table keeps its rows.
+    Its comment has two sentences for readers: ``note`` is the layout, and ``hints`` can change while the table keeps its rows.
     """
 
     name: str
@@ -22,17 +28,16 @@ class TableSpec:
     partition_key: tuple[str, ...]
     clustering: tuple[tuple[str, str], ...]
     note: str = ""
-    owns_comment: bool = False
     hints: str = ""
 
     @property
     def own_comment(self) -> str:
-        """The comment of a table that ``owns_comment``."""
+        """The whole comment."""
         return f"{self.note} {self.hints}".strip()
 
 
-class ResultTable(ABC):
-    """A declared table with its result topic. Readers have no declarations, and use `fluvial.base.query.QueryTable`.
+class ResultTable:
+    """The Cassandra table of a view, with its result topic. Readers have no declarations, and use `QueryTable`.
 
     Attributes:
         table: its primary key, and after how many days its rows expire, rounded up.
@@ -42,43 +47,59 @@ class ResultTable(ABC):
         source_topics: the topics through which events reach it, those of producers first.
         routed_topics: those of them that a router reads, so that they can get more partitions.
         version_cql: the selectors for `read_version`.
-        catalogued_ms: the times that the catalogue of series covers, if there are others that stand for null.
+        catalogued_ms: the times that the catalogue of series covers; others stand for null.
         indexed_bucket: the column of the time bucket, if the table has an index of buckets.
     """
 
-    name: str
-    result_topic: str
-    table: Table
-    key: tuple[str, ...]
-    series_key: tuple[str, ...]
-    time: str
-    source_topics: list[str]
-    routed_topics: tuple[str, ...] = ()
-    version_cql: ClassVar[str]
-    catalogued_ms: ClassVar[range | None] = None
-    indexed_bucket: str | None = None
+    version_cql = f"WRITETIME({EXACT})"
+    catalogued_ms = CATALOGUED_MS
 
-    @property
-    @abstractmethod
+    def __init__(self, view: PlannedView) -> None:
+        self._view = view
+        self._layout = layout = view.layout
+        self.name = view.name
+        self.result_topic = view.result_topic
+        retention_days = math.ceil(layout.retention_ms / DAY_MS)
+        self.table = Table(view.name, layout.partition_key, layout.clustering, retention_days)
+        self.key = view.key
+        self.series_key = layout.key
+        self.indexed_bucket = layout.bucket_column
+        self.time = layout.time if layout.time in layout.identifying_columns else ""
+        self.routed_topics = tuple(table.topic for table in view.tables.values() if table.division.is_routed)
+        self.source_topics = list(dict.fromkeys([*self.routed_topics, *view.route]))
+
+    @cached_property
     def spec(self) -> TableSpec:
         """Its layout in Cassandra."""
+        from fluvial.stream_apps.plan.views.reading_hints import derive_hints  # loads DuckDB
 
-    @abstractmethod
+        layout = self._layout
+        order = layout.clustering_order
+        hints = derive_hints(self._view).comment
+        return TableSpec(self.name, layout.cql_types, layout.partition_key, order, layout.comment, hints)
+
     def read_version(self, selected: Sequence[int | None]) -> tuple[int, int]:
         """Return the generation and the source offset of a stored row."""
+        return generation_of(selected[0] or 0), offset_of(selected[0] or 0)
 
-    @abstractmethod
-    def read_primary_keys(self, events: EventColumns, rows: I64) -> Mapping[str, Sequence[Any]]:
-        """Return the values of each column of the primary key, for some decoded records of the result topic."""
-
-    @abstractmethod
     def read_expiries(self, fields: Mapping[str, Column]) -> I64 | None:
         """Return the epoch ms at which the rows of decoded records expire; None if the table keeps all rows."""
+        return compute_expiries(self._layout, fields) if self._layout.retention_ms else None
+
+    def read_primary_keys(self, events: EventColumns, rows: I64) -> Mapping[str, Sequence[Any]]:
+        """Return the values of each column of the primary key, for some decoded records of the result topic."""
+        from fluvial.base.query.cells import to_driver
+        from fluvial.base.results.rows import fields_to_cells  # loads DuckDB
+
+        layout = self._layout
+        fields = [layout.fields[name] for name in (*layout.partition_key, *layout.clustering)]
+        cells = fields_to_cells(layout, {name: take(events.columns[name], rows) for name in fields}).to_pydict()
+        return {name: [to_driver(cell, layout.cql_types[name]) for cell in column] for name, column in cells.items()}
 
     def name_columns(self, fields: Mapping[str, Column]) -> Mapping[str, Column]:
         """Return the fields of the result topic under the names of their columns."""
-        return fields
+        return {name: fields[field] for name, field in self._layout.fields.items()}
 
     def list_id_columns(self, field: str) -> list[str]:
         """Return the columns that have the unchanged values of a field of its events."""
-        return [field]
+        return id_columns_of_view(self._view, field)

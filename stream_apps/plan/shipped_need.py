@@ -24,7 +24,7 @@ def choose_shipped(
     if choice != "auto":
         chosen = [load_shipped(name) for name in APPLICATIONS if choice in (True, name)]
         return [application for application in chosen if application not in declarations]
-    own_names = {one.name.lower() for own in declarations for one in (*own.views, *own.tables, *own.pipelines)}
+    own_names = {name.lower() for declaration in declarations for name in declaration.names}
     # An editable copy replaces its application.
     candidates = [name for name, results in APPLICATIONS.items() if own_names.isdisjoint(results)]
     if any(declaration.sql for declaration in declarations) and not any(one.needs_translation for one in declarations):

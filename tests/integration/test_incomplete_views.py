@@ -13,10 +13,10 @@ from confluent_kafka import TopicPartition
 from fluvial import Fluvial
 from fluvial.base.cassandra.names import SINK_PROGRESS_TABLE
 from fluvial.base.transport.admin import KafkaAdmin, admin_client
-from fluvial.cli.status_view import pipeline_as_text
+from fluvial.cli.status_view import format_details
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views
-from fluvial.deployment.monitoring.pipeline import PipelineObserver
+from fluvial.deployment.monitoring.observer import DeploymentObserver
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.errors import StaleViewError
 from fluvial.serving.freshness import wait_for_views
@@ -127,8 +127,8 @@ def test_a_new_view_is_reported_from_the_consent_until_a_complete_rebuild(views)
         assert "view total is incomplete: it lacks up to" in run(*command).out
     assert "total" in [one["view"] for one in json.loads(run("status", "--format", "json").out)["incomplete_views"]]
     assert "total: incomplete, because" in run("audit", code=2).out
-    with closing(PipelineObserver(views.settings, load_catalog(views.settings))) as observer:
-        until(lambda: re.search(r"\ntotal +incomplete", pipeline_as_text(observer.observe())), 60)
+    with closing(DeploymentObserver(views.settings, load_catalog(views.settings))) as observer:
+        until(lambda: re.search(r"\ntotal +incomplete", format_details(observer.observe())), 60)
 
     run("apply", "--archive", "archive", "--no-wait", "--yes")
     assert list_incomplete(views) == {"counts", "buyers", "total"}

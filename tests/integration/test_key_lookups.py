@@ -133,7 +133,7 @@ def database(session):
 def api(session, database):
     with ThreadPoolExecutor(2) as pool:
         reader = CassandraReader(session, session.keyspace)
-        api = build_api(ApiSettings(auth="none"), reader, pool, live=None, pipeline=None, rules=tuple)
+        api = build_api(ApiSettings(auth="none"), reader, pool, live=None, status=None, rules=tuple)
         api.sql = StatementRunner(database)
         yield api
 

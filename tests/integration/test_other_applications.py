@@ -23,7 +23,7 @@ from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, read_range
 from fluvial.deployment.monitoring.servers import kafka_status
 from fluvial.deployment.trimming import trim_topics
 from fluvial.errors import TransportError
-from fluvial.producers.ticks import event_clock
+from fluvial.producers.kafka_clock import event_clock
 from fluvial.services import trimming
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, MARK_KEY, REFRESH_HEADER
 from fluvial.stream_apps.views.scheduling.copier_watch import MAX_LAG_MS

@@ -9,7 +9,7 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.messages import write_records
-from fluvial.deployment.monitoring.pipeline import PipelineObserver
+from fluvial.deployment.monitoring.observer import DeploymentObserver
 from fluvial.deployment.monitoring.servers import kafka_status
 from fluvial.deployment.stores.losses import find_losses
 from fluvial.operations.apply.moving.mover import StateMover
@@ -61,7 +61,7 @@ def test_commands_reach_routed_and_unrouted_records(cluster_settings, tmp_path):
         publish_orders(views, range(40, 60))
         assert find_losses(settings, views.catalog) == []
         assert all(one.waiting_for.startswith("the router of") for one in freshness.observe())
-        with closing(PipelineObserver(settings, views.catalog)) as observer:
+        with closing(DeploymentObserver(settings, views.catalog)) as observer:
             status = until(lambda: (status := observer.observe()).stored_tables and status, 120)
         assert [(table.rows, table.behind) for table in status.stored_tables] == [(50, 20)]
         assert [group.lag for group in status.groups if group.topic == topic] == [20]
@@ -106,7 +106,7 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
     with (
         deployed_views(cluster_settings, tmp_path, SQL) as views,
         StoredTableReader(views.settings, views.catalog, "orders") as reader,
-        closing(PipelineObserver(views.settings, views.catalog)) as observer,
+        closing(DeploymentObserver(views.settings, views.catalog)) as observer,
         views.commands.started("run", FLUVIAL_WORKER__CHECKPOINT_SECONDS="1"),
     ):
         run = views.commands.run

@@ -38,7 +38,7 @@ def keyspace_with_catalogue(cassandra):
 
 def create_spec(layout, hints=""):
     keys = layout.partition_key, layout.clustering_order
-    return TableSpec(layout.name, layout.cql_types, *keys, layout.comment, True, hints)
+    return TableSpec(layout.name, layout.cql_types, *keys, layout.comment, hints)
 
 
 def store_view(session, reference, layout, hints=""):

@@ -152,7 +152,7 @@ class ViewWorker:
         return [place for place, log in self.logs.items() if self.stages[place].next_offset < len(log)]
 
     def _encode(self, stage, output):
-        for part in encode_output(output, stage.plan, self.deployment.writers, self._partitions):
+        for part in encode_output(output, stage.plan, self.deployment.writers):
             if isinstance(part, EncodedColumns):
                 records = map(ProducerRecord, part.keys.tolist(), part.values.tolist(), strict=True)
             else:

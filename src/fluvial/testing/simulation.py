@@ -30,8 +30,7 @@ from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.plan.cql_types import cql_type
-from fluvial.stream_apps.plan.results import TableSpec
-from fluvial.stream_apps.plan.views.result_table import ViewResult
+from fluvial.stream_apps.plan.results import ResultTable, TableSpec
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker.app import Worker, WorkerServices
 from fluvial.stream_apps.worker.stage_factory import StageFactory
@@ -236,7 +235,7 @@ class Simulation:
         for name in (*deployment.schemas, CHECKPOINTS, SEGMENTS):
             self.kafka.create(name, PARTITIONS)
         #: The table of each topic that the sinks read.
-        self.written = {view.result_topic: declared_target(ViewResult(view)) for view in deployment.catalog.views}
+        self.written = {view.result_topic: declared_target(ResultTable(view)) for view in deployment.catalog.views}
         tables = list(deployment.tables)
         if ALERTS_TOPIC in deployment.schemas:
             self.written[ALERTS_TOPIC] = ALERTS_TARGET

@@ -71,7 +71,7 @@ class Distinct(Aggregate):
 
 class _Selection(Aggregate):
     inputs: ClassVar[Mapping[str, type]] = {"field": FieldValue}
-    result_type = FieldValue
+    result_type: ClassVar[type] = FieldValue
 
 
 class First(_Selection):

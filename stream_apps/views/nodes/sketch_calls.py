@@ -1,6 +1,6 @@
 """Takes the reading of quantile sketches out of the statement of a `Map`, in which DuckDB would run a lambda for each entry.
 
-sketch_quantile(s, 0.5 / sketch_count(s))       becomes     count = …,  fraction = 0.5 / count,  slot = …,  __middle_of_slot(slot)
+sketch_quantile(s, 1 / sketch_count(s))       becomes     count = …,  fraction = 1 / count,  slot = …,  __middle_of_slot(slot)
 """
 
 from collections.abc import Mapping

@@ -19,7 +19,7 @@ from fluvial.sinks import rows as sink_rows
 from fluvial.sinks import tables
 from fluvial.sinks.app import Sink
 from fluvial.sinks.rows import RowTimestamps, group_keys
-from fluvial.stream_apps.plan.views.result_table import ViewResult
+from fluvial.stream_apps.plan.results import ResultTable
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.stream_apps.worker.app import Worker
@@ -200,8 +200,8 @@ def deletion_without_its_timestamp(
     return batches(plan, columns, rows, np.zeros_like(timestamps), **size)
 
 
-@plant(plan_filters.old_rows, ViewResult, "read_expiries")
-def time_to_live_from_now(read: Any, result: ViewResult, columns: Any) -> Any:
+@plant(plan_filters.old_rows, ResultTable, "read_expiries")
+def time_to_live_from_now(read: Any, result: ResultTable, columns: Any) -> Any:
     """Count the retention from the time of writing instead of the row's time."""
     right = read(result, columns)
     return None if right is None else np.full(len(right), _now_ms() + DAY_MS, np.int64)

@@ -24,7 +24,7 @@ def views():
 def test_only_views_apart_from_an_edit_are_trusted(views, monkeypatch, edited, retention_ms, expected):
     digests = {view.name: view.digest for view in views} | {edited: "former"}
     deployment = DeploymentRecord(retentions={"readings": retention_ms})
-    deployed = Mock(deployment=deployment, current=lambda name, _: [Mock(fingerprint=digests[name])])
+    deployed = Mock(deployment=deployment, current=lambda name: [Mock(fingerprint=digests[name])])
     assert not trusted_views.list_trusted_views(views, deployed)
     monkeypatch.setattr(trusted_views, "MANY_TABLES", len(views))
     assert trusted_views.list_trusted_views(views, deployed) == expected

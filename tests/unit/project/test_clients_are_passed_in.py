@@ -79,12 +79,11 @@ SYSTEM_TIME_READERS = (
     "stream_apps/worker/usage.py",
     # These get a session, a client or data, but no settings.
     "deployment/dead_letters/redrive.py",
-    *(f"deployment/monitoring/{name}.py" for name in ("pipeline", "server_requests", "view_costs")),
+    *(f"deployment/monitoring/{name}.py" for name in ("observer", "server_requests", "view_costs")),
     "deployment/provision/topics.py",
     "pipelines/alerts/check.py",
     "pipelines/audit/tables.py",
     "pipelines/replay/passes.py",
-    "sinks/scans.py",
     "stream_apps/views/saved/current.py",
 )
 

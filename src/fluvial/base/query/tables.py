@@ -169,7 +169,7 @@ def describe_stored(keyspace: str, found: Any) -> QueryTable | None:
     if key[-1] in ("day", "month") and types[key[-1]] == "date" and clustering and types[clustering[0]] == "timestamp":
         bucket, time, then = "day" if key[-1] == "day" else "month", clustering[0], clustering[1:]
     elif {"window_start", *_ORIGIN_COLUMNS} <= types.keys() - {*key, *clustering}:
-        # Releases up to 0.6 made such tables for the latest event of each key. Erasures must find those that remain.
+        # An upgraded keyspace can have such tables for the latest event of each key. Erasures must find those that remain.
         bucket, time, then = None, "window_start", clustering
     else:
         return None

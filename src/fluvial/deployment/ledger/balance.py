@@ -45,7 +45,7 @@ class LedgerLine(LedgerCounts):
     ) -> "LedgerLine":
         """Return the line of stored counts. These have their own ``covered`` if they are behind their checkpoint."""
         known = {field.name: counts[field.name] for field in fields(cls) if field.name in counts}
-        # Checkpoints of releases up to 0.6 can count late events, which were left out like filtered ones.
+        # Older checkpoints can count late events, which were left out like filtered ones.
         renamed = {"marks": counts["ticks"], "filtered": counts.get("filtered", 0) + counts.get("late", 0)}
         return cls(place.topic, place.partition, name, end=end, **{"covered": covered, **known, **renamed})
 

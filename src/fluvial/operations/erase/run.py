@@ -289,7 +289,7 @@ class Erasure:
         ]
 
     def _list_legacy_topics(self) -> list[str]:
-        """Return the topics in which releases up to 0.6 have kept copies of late events. Nothing reads them any more."""
+        """Return the topics in which an upgraded deployment can have copies of late events. Nothing reads them."""
         names = (f"{topic.name}.late" for topic in self._topics if topic.name in self._catalog.event_topics)
         return [name for name in names if name in self._existing_topics]
 

@@ -17,7 +17,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 
 MAX_CREDENTIAL_LENGTH = 1_024
 RECHECK_SECONDS = 1.0
-# Releases up to 0.6 could copy events into this Cassandra table. It may remain, and is not among "all views".
+# An upgraded keyspace can have events in this Cassandra table, so it is not among "all views".
 _LEGACY_EVENTS_TABLE = "sensor_readings"
 
 Authenticate = Callable[[str], Grant | None]

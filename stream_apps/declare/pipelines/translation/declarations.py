@@ -49,7 +49,11 @@ def translate(declarations: Sequence[Declaration]) -> tuple[list[Declaration], d
     translated.append(Declaration(topics=list(sources.topics.values()), schemas=list(schemas.values())))
     remaining = [
         replace(
-            one, pipelines=(), alerts=(), lookups=(), topics=[t for t in one.topics if t.name not in sources.topics]
+            one,
+            pipelines=(),
+            alerts=(),
+            lookups=(),
+            topics=tuple(t for t in one.topics if t.name not in sources.topics),
         )
         for one in declarations
     ]

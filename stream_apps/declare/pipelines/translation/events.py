@@ -247,7 +247,7 @@ class EventSelection:
     def _add_step(self, step: str, select: str, fields: dict[str, Field] | None = None) -> None:
         self.events = self.events.add_step(f"{self._pipeline.name}__{step}", select, fields)
 
-    def _find(self, name: str, kinds: Collection[Kind], role: str) -> Field:
+    def _find(self, name: str, kinds: tuple[Kind, ...], role: str) -> Field:
         field = self.events.fields.get(name)
         if field is None:
             self._pipeline.refuse(

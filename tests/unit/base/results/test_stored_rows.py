@@ -34,8 +34,8 @@ READINGS = SqlTable("readings", "readings", tuple(SqlColumn(*one, False) for one
 DATABASE = open_database(1 << 28)
 
 
-def plan(select: str, retention_days: int = 0) -> Catalog:
-    return Catalog([Declaration(tables=(READINGS,), views=(View("result", select),))], retention_days=retention_days)
+def plan(select: str) -> Catalog:
+    return Catalog([Declaration(tables=(READINGS,), views=(View("result", select),))])
 
 
 @pytest.mark.parametrize("sql_type", VALUES)
@@ -145,10 +145,6 @@ def test_keys_are_found_by_their_texts() -> None:
 def test_reserved_names_are_refused() -> None:
     with pytest.raises(PipelineError, match="fluvial_ are reserved"):
         plan("SELECT power AS fluvial_id FROM readings")
-
-
-def test_services_say_that_views_have_no_retention() -> None:
-    assert "sink.retention_days does not apply to views" in plan("FROM readings", retention_days=3).notices[0]
 
 
 @pytest.mark.parametrize(("precision", "scale"), [(7, 7), (10, 10), (18, 17), (38, 38), (38, 10)])

@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from fluvial.base.transport.groups import CommittedOffsets, GroupPosition, GroupProgress
-from fluvial.deployment.monitoring.pipeline import KafkaObserver
+from fluvial.deployment.monitoring.observer import KafkaObserver
 from fluvial.errors import TransportError
 from support.mock_kafka import MockKafka, mock_kafka
 from support.waiting import until

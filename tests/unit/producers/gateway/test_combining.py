@@ -43,7 +43,10 @@ async def test_each_request_gets_its_own_answer_and_all_keep_their_order(seed):
     assert [(key, value) for _, key, value in publisher.records] == expected_records
 
 
-async def test_only_a_lone_request_is_checked_alone():
+async def test_only_a_lone_request_is_checked_alone(monkeypatch):
+    # On a busy machine, the first check can outlast the usual time of collecting.
+    monkeypatch.setattr("fluvial.producers.gateway.combining.COLLECT_SECONDS", 3_600)
+    monkeypatch.setattr("fluvial.producers.gateway.combining.MAX_COMBINED_EVENTS", 100)
     sizes = []
 
     def validate(validator, events, now_ms, prefix):

@@ -153,7 +153,7 @@ class ResultVersions:
             if footer.content == RECORDS:
                 for rows in row_groups(parquet):
                     yield self._decode(from_arrow(rows.cast(RECORD), self.topic, partition))
-            elif DELETED in parquet.schema_arrow.names:  # otherwise it has the results of a release up to 0.6
+            elif DELETED in parquet.schema_arrow.names:  # otherwise it has results from before a conversion
                 yield from row_groups(parquet, _COLUMNS)
 
     def _decode(self, records: RecordColumns) -> pa.Table:
