@@ -12,7 +12,7 @@ HEAD = f"""{NOTE}
 
 Every service provides these at `/metrics` in Prometheus format; see
 [monitoring](../monitoring.md#collect-metrics-and-check-health). No
-label contains a sensor, an author or a key. The label `pipeline` can also name a view. In the metrics of sinks and the API,
+label contains a sensor, an author or a key. In the metrics of sinks and the API,
 `table` is a Cassandra table.
 """
 

@@ -62,6 +62,12 @@ Tables have [their own rules](records.md#record-key).
 
 ## Avro records
 """
+ALERT = """### fluvial.Alert
+
+One state of an alert, with the columns of the Cassandra table [`alerts`](#alerts) apart from `day`. An alert is known by `rule`,
+`key` and `window_start`, and the record with the greatest `generation` and `source_offset` is its state. `pipeline` names its
+view, `measure` the column of its `value`, and `resolved_at` the time at which its row disappeared.
+"""
 TABLES = """## Cassandra tables
 
 The keyspace `cassandra.keyspace` has these beside [those of the views](results.md#cassandra-tables). `schema_migrations` lists
@@ -73,9 +79,9 @@ TABLE = re.compile(r"^CREATE TABLE IF NOT EXISTS (\w+) \((.*?)^\) WITH .*?commen
 def page() -> str:
     """Return the page."""
     topics = [f"| `{topic.name}` | events | `{topic.event}` |" for topic in SHIPPED_TOPICS]
-    names = [*(topic.event for topic in SHIPPED_TOPICS), "fluvial.Alert", "fluvial.DeadLetter"]
+    names = [*(topic.event for topic in SHIPPED_TOPICS), "fluvial.DeadLetter"]
     records = [line for name in names for line in _record(load_schema(name))]
-    return "\n".join([HEAD, *_views(), TOPICS, *topics, MORE_TOPICS, *records, TABLES, *_tables()])
+    return "\n".join([HEAD, *_views(), TOPICS, *topics, MORE_TOPICS, *records, ALERT, TABLES, *_tables()])
 
 
 def _views() -> Iterator[str]:

@@ -1,1 +1,1 @@
-"""What the declarations of both engines consist of: topics, result tables and durations."""
+"""Reads declarations: tables, views and macros in SQL, and topics, functions and pipelines in Python."""

@@ -12,7 +12,6 @@ from fluvial.base.formats.row_versions import generation_of, offset_of
 from fluvial.base.results.expiry import compute_expiries
 from fluvial.base.results.layout import CATALOGUED_MS, EXACT
 from fluvial.stream_apps.declare.tables import Table
-from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
@@ -99,7 +98,3 @@ class ResultTable:
     def name_columns(self, fields: Mapping[str, Column]) -> Mapping[str, Column]:
         """Return the fields of the result topic under the names of their columns."""
         return {name: fields[field] for name, field in self._layout.fields.items()}
-
-    def list_id_columns(self, field: str) -> list[str]:
-        """Return the columns that have the unchanged values of a field of its events."""
-        return id_columns_of_view(self._view, field)

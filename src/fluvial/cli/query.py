@@ -377,7 +377,7 @@ def _default_columns(table: "QueryTable") -> list[str]:
 
 
 def _with_band(request: QueryRequest) -> QueryRequest:
-    """Return the request for all columns, which the band and the early rows need."""
+    """Return the request for all columns, which the band and the marks of open windows need."""
 
     return replace(request, columns=())
 

@@ -17,7 +17,7 @@ from fluvial.base.results.rows import find_expired, restore_rows
 from fluvial.base.results.values import value_schema
 from fluvial.base.transport.dead_letters import EXPRESSION_ERROR
 from fluvial.base.transport.deletions import DELETED_HEADER
-from fluvial.base.transport.messages import PlainRecord, columns_of
+from fluvial.base.transport.messages import PlainRecord
 from fluvial.operations.audit.views.comparison import EXPIRY_TOLERANCE_MS
 from fluvial.operations.audit.views.reference import Row, RowDifference, compare_rows, list_rows
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
@@ -26,7 +26,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.testing.cassandra import Key, RowCells, python_value
 from fluvial.testing.simulation import Simulation
-from fluvial.testing.view_epochs import PrefixQuery, check_epochs, find_refused
+from fluvial.testing.view_epochs import PrefixQuery, check_epochs
 
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered", "dead_lettered")
 
@@ -134,16 +134,6 @@ class ViewChecks:
         place = next(place for place, (name, _) in enumerate(layout.columns) if name == layout.time)
         times = pa.array([row[place] for row in rows], value_schema(layout).field(place).type)
         return find_expired(layout, pa.table({layout.time: times}), now_ms)
-
-
-def list_refused_events(simulation: Simulation, topic: str) -> Iterator[tuple[int, int]]:
-    """Yield the partition and offset of each event that has arrived behind the horizon of its table."""
-    for partition, log in enumerate(simulation.kafka.topics[topic]):
-        if log.records:
-            stage = simulation.new_stage_factory().new_stage(topic, partition)
-            batch, _ = stage.validate(columns_of(topic, partition, log.records, log.records[-1].offset + 1))
-            offsets = batch.offset[find_refused(log.records, batch, stage.plan.event_time)]
-            yield from ((partition, offset) for offset in offsets.tolist())
 
 
 def check_versions(view: PlannedView, results: Iterable[tuple[PlainRecord, dict[str, Any]]]) -> Iterator[str]:

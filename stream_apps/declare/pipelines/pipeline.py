@@ -203,6 +203,8 @@ class Pipeline(metaclass=CheckedArguments):
             self.refuse(f"{name} names a field, but is not among the aggregates")
 
     def _check_latest(self) -> None:
+        if not self.key:
+            self.refuse("Latest() needs a key", "for the newest of all events, compute a constant one with Computed")
         several = built_in.SeriesAggregate | built_in.Quantile | built_in.Distinct | built_in.Top
         for name, aggregate in self.named_aggregates.items():
             if isinstance(aggregate, several):

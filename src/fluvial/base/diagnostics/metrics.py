@@ -85,7 +85,7 @@ TASK_FAILING = _metric("fluvial_task_failing_seconds", "gauge", "seconds", GROUP
 
 RECORDS = _metric("fluvial_worker_records_total", "counter", "records", "worker", "Processed records: events, marks and invalid ones. Records that are read again after a restart count again.", "topic")
 EVENTS = _metric("fluvial_worker_events_total", "counter", "records", "worker", "Records by their outcome in a view: aggregated, duplicate, dead_lettered, filtered, or tick for marks and other records without a value.", "topic view fate")
-LEDGER_DIFFERENCE = _metric("fluvial_ledger_difference", "gauge", "records", "worker api", "Records minus ticks, aggregated, duplicate, dead-lettered and filtered ones, since the start of the log; anything but 0 is a bug in fluvial.", "topic view")
+LEDGER_DIFFERENCE = _metric("fluvial_ledger_difference", "gauge", "records", "worker api", "Records minus marks, aggregated, duplicate, dead-lettered and filtered ones, since the start of the log; anything but 0 is a bug in fluvial.", "topic view")
 SKIPPED = _metric("fluvial_worker_offsets_skipped", "gauge", "records", "worker", "Offsets that were deleted before they were read, and that an operator chose to skip.", "topic")
 VIEW_CPU = _metric("fluvial_view_cpu_seconds_total", "counter", "seconds", "worker", "CPU time of a view in this process. Work that views share counts once.", "view")
 VIEW_CHANGES = _metric("fluvial_view_changes_total", "counter", "rows", "worker", "Rows that were added to a view or removed from it. An update counts as both.", "view change")

@@ -38,9 +38,11 @@ def write_rule(rule: AlertRule, watched: Watched) -> str:
             rule.refuse(f"the events of {rule.pipeline} are not known", hint)
         select = _select_silent(rule, rule.condition, key, watched.events, conditions)
         return write_statement(_name_view(rule), options, watched.events.steps, select)
-    options |= {"time": "window_start", "bucket": "none", "value": rule.column, "bound": "bound"}
+    options |= {"time": "window_start", "bucket": "none", "value": rule.column, "bound": "alert_bound"}
     steps = _list_steps(rule, rule.condition, key, conditions)
-    select = select_with_key(key, "window_start", quote(rule.column), "rule__score AS score", "rule__bound AS bound")
+    select = select_with_key(
+        key, "window_start", quote(rule.column), "rule__score AS alert_score", "rule__bound AS alert_bound"
+    )
     return write_statement(_name_view(rule), options, steps, f"{select} FROM last_changes WHERE rule__raises")
 
 

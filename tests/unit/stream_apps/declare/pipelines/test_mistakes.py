@@ -76,6 +76,7 @@ MISTAKES = {
     "the method add is missing": lambda: Doubled("total"),
     "the method result is missing": lambda: WithoutResult("total"),
     "only the newest one": lambda: pipeline(window=Latest(), aggregates={"median": Quantile("total", 0.5)}),
+    "Latest() needs a key": lambda: pipeline(key=(), window=Latest()),
     "each key field once": lambda: pipeline(table=Table("p", "site")),
     "no Topic declares the events of orders": lambda: pipeline(source="orders"),
     "it reads its own rows": lambda: pipeline(source="fluvial.p"),
