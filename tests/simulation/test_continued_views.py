@@ -1,6 +1,7 @@
 """A restore continues the state of views whose results no rebuild could compute, because their events have expired."""
 
 import asyncio
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -250,8 +251,9 @@ IN_OTHER_TASKS = (
         ("lose_everything", None),
         ("lose_everything", 2),
         ("lose_storage_after_edit", 2),
+        ("lose_storage", 2),  # the first restore has replaced the routers whose packs the second one must read
         *mark_as_trials(*((loss, None) for loss in (*LOSSES[1:], *IN_OTHER_TASKS))),
-        *mark_as_trials(("lose_storage", 2), ("lose_storage_after_resize", 2), ("resize_after_mistake", 3)),
+        *mark_as_trials(("lose_storage_after_resize", 2), ("resize_after_mistake", 3)),
     ],
 )
 def test_views_equal_sql_over_expired_events_after_a_restore(loss, tasks, monkeypatch):
@@ -266,6 +268,26 @@ def test_views_equal_sql_over_expired_events_after_a_restore(loss, tasks, monkey
 
     assert deployment._list_failures() == []
     assert ["balances" in plan.seeds.continuations for plan in deployment.restore_plans] == [True, True]
+
+
+@pytest.mark.trial
+def test_views_keep_expired_events_if_the_repeated_restore_rebuilds_their_table_again(monkeypatch):
+    extend_options = Restore.extend_options
+
+    def name_the_table(restore, options):
+        return replace(extend_options(restore, options), rebuild=("orders",) if deployment.restore_plans else ())
+
+    monkeypatch.setattr(Restore, "extend_options", name_the_table)
+    monkeypatch.setattr(RestoredShop, "parallelism", 2)
+    monkeypatch.setattr(expiry_marks, "STEPS_PER_RETENTION", RETENTION_SECONDS // STEP_SECONDS)
+    monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
+    monkeypatch.setattr("fluvial.stream_apps.checkpoints.segments.MOVED_BYTES", 1)
+    deployment = RestoredShop(1, "lose_storage")
+    deployment.run()
+    print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
+
+    assert deployment._list_failures() == []
+    assert [plan.deployment.raised_by("table:orders") for plan in deployment.restore_plans] == [1, 2]
 
 
 TOTALS = {

@@ -38,13 +38,21 @@ PRESENT_STATE = "present"
 _KEY = "deployment"
 _TABLE_PREFIX = "table:"
 # They are stored beside the rebuilds, where readers ignore what they do not know.
-_OUTER_ATTRIBUTES = ("losses", "dropped_before_ms")
+_OUTER_ATTRIBUTES = ("losses", "dropped_before_ms", "former_tasks")
 # Readers of the first format reject these, so they are left out if they are empty.
 _LATER_ATTRIBUTES = frozenset(
     {"seed", "tables", "frozen_rows", "kept_generation", *_EDITED_ATTRIBUTES, *_OUTER_ATTRIBUTES}
 )
 # Only the rebuild of a view has these.
-_VIEW_ATTRIBUTES = ("tables", "frozen_rows", "has_restored_rows", "snapshot", "kept_generation", *_OUTER_ATTRIBUTES)
+_VIEW_ATTRIBUTES = (
+    "tables",
+    "frozen_rows",
+    "has_restored_rows",
+    "snapshot",
+    "kept_generation",
+    "losses",
+    "dropped_before_ms",
+)
 # Each stored rebuild has these, whatever its kind. Tables use two of them, and a `LegacyRebuild` may use all.
 _FIRST_ATTRIBUTES: Mapping[str, Any] = {
     "topic": "",
@@ -235,6 +243,18 @@ class ViewRebuild(Rebuild):
 
 
 @dataclass(frozen=True, slots=True)
+class FormerTask:
+    """How a task of a routed table has read its log before ``end_offset``, where a rebuild gave it new routers.
+
+    See `TableHistory` for the other attributes.
+    """
+
+    event_base: int
+    router_generation: int
+    end_offset: int
+
+
+@dataclass(frozen=True, slots=True)
 class TableRebuild(Rebuild):
     """That of a stored table.
 
@@ -244,6 +264,7 @@ class TableRebuild(Rebuild):
         edits: those without which its log would give other rows, the oldest first.
         undone_deletions: the statements and imports whose marks and records no longer count.
         moved_seed: the seed of its last resize, if only resizes have ever given it seeds.
+        former_tasks: while it waits, how the views of a snapshot can reach its seeds again if the command is interrupted.
     """
 
     keeps_below: int = 0
@@ -251,6 +272,10 @@ class TableRebuild(Rebuild):
     edits: tuple[RecordedEdit, ...] = ()
     undone_deletions: tuple[str, ...] = ()
     moved_seed: int = 0
+    former_tasks: tuple[FormerTask, ...] = ()
+
+    def with_status(self, status: Status) -> Self:
+        return replace(self, status=status, former_tasks=self.former_tasks if status == "paused" else ())
 
     @property
     def has_rewritten_rows(self) -> bool:
@@ -521,6 +546,7 @@ def _decode_rebuild(name: str, stored: Mapping[str, Any]) -> Rebuild:
         values["kept_generation"] = KeptGeneration(**kept_generation)
     values["inputs"] = tuple(map(_decode_input, stored.get("tables", ())))
     values["edits"] = tuple(RecordedEdit(**edit) for edit in stored.get("edits", ()))
+    values["former_tasks"] = tuple(FormerTask(**task) for task in stored.get("former_tasks", ()))
     values["losses"] = tuple(AcceptedLoss(**loss) for loss in stored.get("losses", ()))
     return kind(**{one.name: values[one.name] for one in fields(kind) if one.name in values})
 

@@ -29,7 +29,7 @@ from fluvial.operations.apply.loading.rows import choose_rows_topic
 from fluvial.operations.apply.moving.later_tables import follow_tables
 from fluvial.operations.apply.moving.restarting import copy_views, restart_stage
 from fluvial.operations.apply.planning.changes import ChangePlan
-from fluvial.operations.apply.views.continuation import can_read_on
+from fluvial.operations.apply.views.continuation import find_readable_end
 from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.services.encoders import topic_encoders
 from fluvial.settings import Settings
@@ -93,8 +93,9 @@ class ContinuedViews:
             stage = self._settler.stages[topic, number]
             if target.table.history.horizon_ms != stage.operators_of(TableOperator)[0].table.history.horizon_ms:
                 replayed = self._source.tables[table.name]
-                if not self._source.is_divided and can_read_on(inputs, replayed[number].table, log):
-                    asyncio.run(self._read_log(stage, target.next_offset))
+                end = None if self._source.is_divided else find_readable_end(inputs, replayed[number].table, log)
+                if end is not None:
+                    asyncio.run(self._read_log(stage, min(end, target.next_offset)))
                     continue
                 if not all(table.name in reader.gaps for reader in readers):
                     problem = f"events of table {table.name} have expired since the plan was made"

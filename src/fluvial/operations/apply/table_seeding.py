@@ -43,6 +43,7 @@ from fluvial.operations.apply.continuing import ContinuedViews
 from fluvial.operations.apply.moving.placing import KeyPlacement
 from fluvial.operations.apply.moving.tables import TableMove
 from fluvial.operations.apply.planning.changes import ChangePlan
+from fluvial.operations.apply.views.continuation import list_former_tasks
 from fluvial.operations.apply.views.dead_letters import LetterSettlement, settle_late_letters
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
@@ -209,7 +210,9 @@ class _PlanSeeding:
                 letters.store(former, seeding.expired.horizon_ms)
             if recipe.is_rebuilt:
                 rebuilds[step.name] = replace(
-                    cast(TableRebuild, rebuilds[step.name]), edits=seeding.list_lasting_edits()
+                    cast(TableRebuild, rebuilds[step.name]),
+                    edits=seeding.list_lasting_edits(),
+                    former_tasks=list_former_tasks(inputs) if continued is not None and recipe.keeps_rows else (),
                 )
             if seeding.has_skipped_expiry:  # no later rebuild may read these marks
                 rebuilds[step.name] = replace(cast(TableRebuild, rebuilds[step.name]), keeps_below=generation)

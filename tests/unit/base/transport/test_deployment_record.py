@@ -6,6 +6,7 @@ import pytest
 
 from fluvial.base.transport.deployment import (
     DeploymentRecord,
+    FormerTask,
     LegacyRebuild,
     Rebuild,
     TableRebuild,
@@ -79,6 +80,13 @@ def test_the_record_adds_the_workers_generation_and_refuses_a_newer_format():
     assert (deployment.generation("fine"), deployment.generation("other")) == (5, 4)
     with pytest.raises(TransportError, match="format 99"):
         decode_deployment(json.dumps(json.loads(stored) | {"format": 99}).encode(), 0)
+
+
+def test_former_tasks_are_stored_until_the_workers_continue_the_table():
+    waiting = TableRebuild("d", 1, "paused", former_tasks=(FormerTask(0, 0, 7), FormerTask(5, 0, 9)))
+    deployment = DeploymentRecord(rebuilds={"table:t": waiting})
+    assert decode_deployment(encode_deployment(deployment), 0) == deployment
+    assert b"former_tasks" not in encode_deployment(DeploymentRecord(rebuilds={"table:t": waiting.with_status("log")}))
 
 
 def test_a_rebuild_that_was_reading_an_archive_is_still_waiting():

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
-from fluvial.base.transport.deployment import ViewRebuild
+from fluvial.base.transport.deployment import FormerTask, ViewRebuild
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.operations.apply.planning.copies import PlanSources
@@ -71,7 +71,7 @@ def plan_continuation(
         log = sources.deployed.log(table.step.table.task_topic)
         advances = _compare_horizons(loader, table.inputs)
         expiring = (one for one, advance_ms in advances if advance_ms > 0 or _reads_expiry_marks(table.inputs))
-        if not all(can_read_on(table.inputs, one, log) for one in expiring):
+        if any(find_readable_end(table.inputs, one, log) is None for one in expiring):
             if events.horizon_ms > snapshot.summary.taken_ms:
                 return f"the snapshot is older than the horizon of table {events.table_name}"
             gaps[events.table_name] = (
@@ -107,18 +107,44 @@ def would_lose_results(view: PlannedView, expired: Sequence[ExpiredEvents], now_
     return any(ExpiredInput(view, tables, now_ms).list_losses(TableChange()) for tables in (expired, later))
 
 
-def can_read_on(inputs: TableInputs, replayed: ListedTable, log: Log) -> bool:
-    """Return whether the log has the records that a partition has got since the snapshot."""
+def find_readable_end(inputs: TableInputs, replayed: ListedTable, log: Log) -> int | None:
+    """Return up to where the log has the records that a partition has got since the snapshot; None if it lacks some."""
+    number = replayed.partition
+    next_offset = replayed.component["next_offset"]
     is_same_log = (replayed.topic, replayed.topic_id) == (inputs.recipe.step.table.task_topic, log.topic_id)
-    if not (is_same_log and inputs.has_former_log) or inputs.skips_expiry or inputs.recipe.redistributes:
-        return False
+    if not (is_same_log and _follows_log(inputs)) or next_offset < log.first_offsets[number]:
+        return None
     history = TableHistory.from_json(replayed.component["history"])
-    present = inputs.former.partitions[replayed.partition].history
-    has_same_numbers = (history.event_base, history.router_generation) == (
-        present.event_base,
-        present.router_generation,
+    numbers = (history.event_base, history.router_generation)
+    present = inputs.former.partitions[number].history
+    if numbers == (present.event_base, present.router_generation):
+        return log.end_offsets[number]
+    # The seeds of an interrupted run ignore what the former routers have written since, so the views must not read that.
+    task = dict(enumerate(_list_interrupted_tasks(inputs))).get(number)
+    if task is not None and numbers == (task.event_base, task.router_generation) and next_offset <= task.end_offset:
+        return task.end_offset
+    return None
+
+
+def list_former_tasks(inputs: TableInputs) -> tuple[FormerTask, ...]:
+    """Return `TableRebuild.former_tasks` for a table that is rebuilt."""
+    if not (inputs.recipe.step.table.division.is_routed and _follows_log(inputs)):
+        return ()
+    return _list_interrupted_tasks(inputs) or tuple(
+        FormerTask(one.history.event_base, one.history.router_generation, end_offset)
+        for one, end_offset in zip(inputs.former.partitions, inputs.former.log.end_offsets, strict=True)
     )
-    return has_same_numbers and log.first_offsets[replayed.partition] <= replayed.component["next_offset"]
+
+
+def _list_interrupted_tasks(inputs: TableInputs) -> tuple[FormerTask, ...]:
+    """Return the former tasks of the last rebuild, if the table still has the rows of its seeds."""
+    last = inputs.last_rebuild
+    return last.former_tasks if last.is_waiting and inputs.former.restored is None else ()
+
+
+def _follows_log(inputs: TableInputs) -> bool:
+    """Return whether each partition of a table gets the records and marks of its log, like a worker."""
+    return inputs.has_former_log and not inputs.skips_expiry and not inputs.recipe.redistributes
 
 
 def _reads_expiry_marks(inputs: TableInputs) -> bool:

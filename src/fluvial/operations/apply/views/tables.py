@@ -248,6 +248,7 @@ class TablePlanner:
             rebuild,
             status="paused",
             losses=(),
+            former_tasks=(),
             raised_by=generation - self._deployment.worker_generation,
             edits=last.edits if self._fate == "same" else (),
             keeps_below=generation if has_lost_log else 0,
