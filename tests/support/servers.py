@@ -106,10 +106,10 @@ class LocalServers:
 
 
 def _provision(settings: "Settings") -> None:
-    """Create the shipped topics and tables once, because `fluvial init` must not run in several processes at the same time."""
+    """Create the built-in topics and the keyspace once, because `fluvial init` must not run in several processes at the same time."""
     from fluvial.deployment.provision.deployment import provision
     from fluvial.stream_apps.declare.declaration import Declaration
-    from fluvial.stream_apps.plan.engine import PlanFacet
+    from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS
     from fluvial.stream_apps.plan.graph import Catalog
 
     provision(
@@ -117,7 +117,7 @@ def _provision(settings: "Settings") -> None:
         settings.registry,
         settings.cassandra,
         settings.worker.group,
-        Catalog([PlanFacet.load().find_shipped() or Declaration()]),
+        Catalog([Declaration(topics=SHIPPED_TOPICS)]),
     )
 
 
