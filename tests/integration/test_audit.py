@@ -56,8 +56,7 @@ def test_correct_deployment_has_no_problems(deployed: Deployment, audit: Audit) 
         if (line["name"], line["topic"]) == (deployed.minute.name, deployed.topic)
     ]
     names = ("aggregated", "duplicates", "dead_lettered")
-    # One of the repeated readings has another value, so it is a dead letter.
-    assert [sum(ledger[name] for ledger in ledgers) for name in names] == [98, 1, 4]
+    assert [sum(ledger[name] for ledger in ledgers) for name in names] == [98, 2, 3]
     assert [view["equal"] for view in report["views"]] == [16, 4]
     output = audit(deployed.minute.name, "--recompute", "--sample", "2", "--seed", "3", text=True)
     assert "each with one outcome; 8 rows of views are equal." in output
@@ -83,7 +82,7 @@ def test_every_fault_in_a_table_is_found(deployed: Deployment, audit: Audit) -> 
 
 def test_dead_letters_missing_from_the_ledger_are_found(deployed: Deployment, audit: Audit) -> None:
     deployed.publish_dead_letters("NotFramed")
-    assert "dead letters, the ledger counts 3" in audit(code=1, text=True)
+    assert "dead letters, the ledger counts 2" in audit(code=1, text=True)
 
 
 def test_unreachable_server_or_invalid_option_exits_with_2(

@@ -106,7 +106,7 @@ class LocalServers:
 
 
 def _provision(settings: "Settings") -> None:
-    """Create the built-in topics and the keyspace once, because `fluvial init` must not run in several processes at the same time."""
+    """Create the built-in topics and the keyspace once, because `fluvial init` must not run in several processes at a time."""
     from fluvial.deployment.provision.deployment import provision
     from fluvial.stream_apps.declare.declaration import Declaration
     from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS
