@@ -20,7 +20,7 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.stores import losses, watch
 from fluvial.deployment.stores.losses import StoreLostError, find_losses
 from fluvial.deployment.stores.sink_progress import read_sink_progress, write_sink_progress
-from fluvial.errors import CheckpointError
+from fluvial.errors import CheckpointError, ProvisioningError
 from fluvial.services.sink import build_sink
 from fluvial.services.worker import build_worker
 from fluvial.settings import Settings
@@ -165,7 +165,9 @@ def test_missing_rows_are_reported_until_they_are_back(deployed: Deployment, cap
 @pytest.mark.extended
 async def test_running_worker_publishes_no_final_row_after_partitions_were_added(deployed: Deployment) -> None:
     kafka, results = deployed.settings.kafka, deployed.minute.result_topic
-    with Registry(deployed.settings.registry) as registry, pytest.raises(CheckpointError, match="has 3 partitions now"):
+    # The check of a batch and that of a rebalance both stop the worker, and either can come first.
+    stopped = pytest.raises((CheckpointError, ProvisioningError), match="has 3 partitions")
+    with Registry(deployed.settings.registry) as registry, stopped:
         async with running(build_worker(deployed.settings, deployed.catalog, registry).app) as working:
             await asyncio.to_thread(deployed.publish, readings(30, 31))
             await eventually(lambda: committed(kafka, deployed.settings.worker.group, deployed.topic)[0] == 31, 120)
