@@ -259,7 +259,8 @@ class RecordMatcher:
         self.topic = topic
         self._subject = subject
         self._views = views
-        self._columns = topic.view_fields or (subject.field,)
+        # The dead letters of a shuffle topic have only reports, and no column with the id.
+        self._columns = topic.view_fields or ((subject.field,) if _has_field(topic.schema, subject.field) else ())
         self._sql_types = {field["name"]: str(field.get(SQL_TYPE)) for field in topic.schema["fields"]}
         self._decoder = Decoder(dict(topic.schema), schemas)
         self._schemas = schemas
