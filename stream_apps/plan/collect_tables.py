@@ -61,7 +61,8 @@ def _add_topic(graph: GraphDraft, declared: Topic, schema: dict[str, Any], name:
 def _check_names(statements: list[SqlTable | View]) -> None:
     owners: dict[str, str] = {}
     problems = Problems()
-    for statement in statements:
+    # Shipped names come first, so that an error is located in a file that the user can change.
+    for statement in sorted(statements, key=lambda one: "<shipped " not in str(one.location)):
         with problems.collect():
             _claim_name(statement, owners)
     problems.raise_all()

@@ -20,7 +20,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 )
 def test_table_is_explained_with_its_record_key(ending, expected):
     catalog = Catalog([Declaration.from_sql(f"CREATE TABLE scores (a INT, b INT, seen TIMESTAMPTZ NOT NULL{ending};")])
-    [topic] = describe_graph(catalog, (), ["scores"])
+    [topic] = describe_graph(catalog, ["scores"])
     assert _topic_lines(topic) == [
         f"topic scores: fluvial.tables.scores, {expected}",
         "└─ table scores: all columns are stored for ever, read by no view",
