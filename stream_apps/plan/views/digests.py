@@ -40,6 +40,7 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.Reduce: "Reduce",
     nodes.RunningWindow: "RunningWindow",
     nodes.Scan: "Scan",
+    nodes.Spread: "Spread",
     nodes.TopN: "TopN",
     nodes.Total: "Total",
     nodes.Union: "Union",
