@@ -1,7 +1,7 @@
 """Rebalances that involve a suspended member, or two members with the same id."""
 
 import asyncio
-import time
+import threading
 from typing import Any
 
 import pytest
@@ -10,7 +10,7 @@ from faust.types import TP
 from fluvial.base.transport.app import BatchApp
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
-from support.transport import app_for, eventually, failure_of, fresh_topic, group_id, produce, running
+from support.transport import app_for, eventually, failure_of, fresh_topic, group_id, members, produce, running
 
 pytestmark = [
     pytest.mark.integration,
@@ -55,11 +55,16 @@ async def test_suspended_member_discards_its_state(kafka: KafkaSettings) -> None
             assigned_counts.append(len(tps))
             return {}
 
-        app = idle_app(kafka, name, group_id(), positions=positions)
+        group, may_resume = group_id(), threading.Event()
+        app = idle_app(kafka, name, group, positions=positions)
         async with running(app):
             await eventually(lambda: assigned_counts == [1])
-            # Its session expires meanwhile. A pending commit may cause a second rejoin, which discards the state again.
-            app.consumer._thread.thread_loop.call_soon_threadsafe(time.sleep, 12)
+            app.consumer._thread.thread_loop.call_soon_threadsafe(may_resume.wait)
+            try:
+                await eventually(lambda: members(kafka, group) == 0)
+            finally:
+                may_resume.set()
+            # A pending commit may cause a second rejoin, which discards the state again.
             await eventually(lambda: 0 in assigned_counts and assigned_counts[-1] == 1)
 
 

@@ -15,7 +15,18 @@ from fluvial.base.transport.gaps import AcceptedGaps, Gap, GapPolicy, MissingOff
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.services.lifecycle import run_apps
 from fluvial.settings import KafkaSettings
-from support.transport import app_for, committed, ends, eventually, failure_of, fresh_topic, group_id, produce, running
+from support.transport import (
+    app_for,
+    committed,
+    ends,
+    eventually,
+    failure_of,
+    fresh_topic,
+    group_id,
+    members,
+    produce,
+    running,
+)
 
 pytestmark = [
     pytest.mark.integration,
@@ -31,11 +42,6 @@ def delete_before(kafka: KafkaSettings, name: str, offset: int) -> None:
     admin = AdminClient(librdkafka_config(kafka))
     for deleted in admin.delete_records([TopicPartition(name, 0, offset)]).values():
         deleted.result(30)
-
-
-def members(kafka: KafkaSettings, group: str) -> int:
-    admin = AdminClient(librdkafka_config(kafka))
-    return len(admin.describe_consumer_groups([group])[group].result(30).members)
 
 
 class AgentError(Exception):

@@ -171,3 +171,8 @@ async def failure_of(app: BatchApp, seconds: float = 120.0) -> BaseException:
     except Exception as e:
         return e
     raise AssertionError("the app stopped without an error")
+
+
+def members(kafka: KafkaSettings, group: str) -> int:
+    admin = AdminClient(librdkafka_config(kafka))
+    return len(admin.describe_consumer_groups([group])[group].result(30).members)
