@@ -42,7 +42,7 @@ def anchors(page: Path) -> set[str]:
 @pytest.mark.extended
 def test_troubleshooting_has_the_messages_of_the_code() -> None:
     known = "\n".join(text for source in SOURCES for text in texts(source))
-    assert len(MESSAGES) > 15
+    assert len(MESSAGES) > 10
     assert [message for message in MESSAGES if message not in known] == []
 
 

@@ -78,7 +78,7 @@ def test_topics_are_provisioned_by_role() -> None:
     assert specs["iot.readings"].config["message.timestamp.type"] == "LogAppendTime"
     assert "message.timestamp.type" not in specs["fluvial.sensor_minute"].config
     assert specs["fluvial.sensor_minute"].config["retention.ms"] == "3600000"
-    assert specs["iot.readings.dead-letter"].config["retention.ms"] == str(30 * 24 * 3_600_000)
+    assert specs["iot.readings.dead-letter"].config["retention.ms"] == "-1"  # a table keeps its open dead letters
     assert specs["w.checkpoints"].config["cleanup.policy"] == "compact"
     assert int(specs["iot.readings.dead-letter"].config["max.message.bytes"]) > int(
         specs["iot.readings"].config["max.message.bytes"]

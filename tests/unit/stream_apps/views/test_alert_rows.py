@@ -122,7 +122,5 @@ def test_erasure_finds_an_id_that_only_the_row_has(topic, erased, is_found):
         )
     catalog = Catalog([declare(BY_SITE)])
     [searched] = [one for one in searched_topics(catalog, "id") if one.name == topic]
-    matcher = RecordMatcher(
-        searched, Subject("id", frozenset([erased])), catalog.results.values(), StaticSchemas(schemas)
-    )
+    matcher = RecordMatcher(searched, Subject("id", frozenset([erased])), catalog.views, StaticSchemas(schemas))
     assert matcher.in_records(columns_of(topic, 0, [record], 1)).tolist() == [is_found]
