@@ -183,7 +183,7 @@ class OvertakenShop(ExpiringShop):
         pytest.param(OvertakenShop.lose_events, ALL_VIEWS, None, id="events", marks=pytest.mark.trial),
         pytest.param(OvertakenShop.lose_derived_records, ALL_VIEWS, 3, id="tasks", marks=pytest.mark.trial),
         pytest.param(OvertakenShop.lose_derived_records, ALL_VIEWS, None, id="shuffle", marks=pytest.mark.trial),
-        pytest.param(OvertakenShop.lose_shuffle_topic, ALL_VIEWS, None, id="lost shuffle", marks=pytest.mark.trial),
+        pytest.param(OvertakenShop.lose_shuffle_topic, ALL_VIEWS, None, id="lost shuffle"),
         pytest.param(OvertakenShop.lose_results, ["regions", "minutes"], None, id="results"),
     ],
 )

@@ -19,7 +19,13 @@ from fluvial.base.formats.avro.sql_types import (
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, KeptGeneration, Rebuild, ViewRebuild
 from fluvial.deployment.changes import HarmlessLoss
-from fluvial.deployment.changes.compare import describe_changes, find_state_failures, has_state, view_changes
+from fluvial.deployment.changes.compare import (
+    describe_changes,
+    find_state_failures,
+    has_state,
+    lost_checkpoints,
+    view_changes,
+)
 from fluvial.deployment.changes.rebuilds import plan_view_rebuild
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
 from fluvial.deployment.changes.views.removals import list_components
@@ -424,6 +430,7 @@ class ViewPlanner:
         is_repair |= name in damage.generations or self._lost_table is not None or self._deployed.is_generation_raised
         is_repair |= any(table.inputs.recipe.log != "same" for table in tables)
         is_repair |= bool(find_state_failures(self.view, self._deployed))
+        is_repair |= any(lost_checkpoints(state.topic, self._deployed) for state in self._deployed.current(name))
         is_repair |= any(one.removeprefix(TABLE_PREFIX) in (name, *self.view.tables) for one in options.rebuild)
         return not is_repair and self._has_state and self._last.status == "done" and not self._has_stopped()
 
