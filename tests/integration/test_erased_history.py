@@ -136,7 +136,7 @@ def test_views_keep_only_their_current_rows(cluster_settings, tmp_path):
         expire(views, "orders")
         (tmp_path / "views.sql").write_text(TABLES + VIEWS.partition("CREATE MATERIALIZED VIEW notes")[0])
         output = run("erase", "--key", "customer=bob", "--archive=later", "--yes").out
-        assert "state and computed values of notes" in output
+        assert "which is not declared" not in output  # the edit of the file has not been applied
         assert "bob" not in str([read_files(views, "later"), *(read_stream(api, name) for name in NAMES)]).lower()
 
 

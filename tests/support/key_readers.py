@@ -5,6 +5,7 @@ from contextlib import contextmanager, suppress
 from threading import Event
 
 from cassandra import InvalidRequest, ReadFailure
+from cassandra.cluster import NoHostAvailable
 
 from fluvial.base.cassandra import connected
 
@@ -20,7 +21,9 @@ def watching_keys(cassandra, views, observe):
         keys = {}
         for view in views:
             columns = ", ".join(f'"{name}"' for name in view.unique_key)
-            with suppress(InvalidRequest, ReadFailure):  # the second if it is dropped during the read
+            with suppress(
+                InvalidRequest, ReadFailure, NoHostAvailable
+            ):  # the last two if it is dropped during the read
                 keys[view.name] = list(
                     map(tuple, session.execute(f'SELECT {columns} FROM "{cassandra.keyspace}"."{view.name}"'))
                 )

@@ -175,7 +175,11 @@ class Recovery(CommandLineDeployment):
             await self._send_orders(3)
             await self._start_services()
         assert any("refuses to start: Kafka was set back" in line for line in self.trace.lines)
-        await (self._restore() if command == "restore" else self._run(partial(change.apply, yes=True)))
+        # No snapshot can be taken in this state, and frozen rows lose what has changed since they were saved.
+        if command == "restore":
+            await self._restore(accept_data_loss=True)
+        else:
+            await self._run(partial(change.apply, yes=True, accept_data_loss=True))
 
     async def restore_backup_from_before_erasure(self) -> None:
         """Kafka repeats the erasure. Without Kafka and the storage, Cassandra still knows of it."""
@@ -224,7 +228,7 @@ class Recovery(CommandLineDeployment):
 
     # --- the operator
 
-    async def _restore(self, source: str | None = None, snapshot: str | None = None) -> str:
+    async def _restore(self, source: str | None = None, snapshot: str | None = None, **options: bool) -> str:
         attempts = []
 
         def restore() -> None:
@@ -232,7 +236,7 @@ class Recovery(CommandLineDeployment):
                 seconds = self._choices.uniform(0, self._max_kill_seconds)
                 self.loop.call_later(seconds, current_process().kill, context=NO_PROCESS)
             attempts.append(current_process())
-            storage.restore(source, snapshot, yes=True)
+            storage.restore(source, snapshot, yes=True, **options)
 
         output = await self._run(restore)
         self.killed_restores += len(attempts) > 1

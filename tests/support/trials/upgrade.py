@@ -12,7 +12,6 @@ from confluent_kafka import TopicPartition
 
 from fluvial.base.formats.durations import HOUR_MS
 from fluvial.base.transport.admin import admin_client
-from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.settings import Settings
@@ -117,7 +116,7 @@ class UpgradeTrial(ConvergenceTrial):
             self.stop(name)
         if "`fluvial apply`" not in (refusal := self.commands.run("worker", code=1).err):
             self.add_violation(f"a new worker does not ask for the conversion: {refusal}")
-        self.commands.run("apply", "--yes")
+        self._require_continued_views(self.commands.run("apply", "--yes").out)
         if edits := list_edits(self.commands.run("plan").out):
             self.add_violation(f"the plan after the conversion has edits: {edits}")
         self._end_phase("converted")
@@ -127,7 +126,7 @@ class UpgradeTrial(ConvergenceTrial):
         (self.folder / "rules.py").write_text(RULES)
         files = ",".join([*declarations, str(self.folder / "rules.py")])
         settings = configured(self.settings, worker={"declarations": files, "shipped": True})
-        Commands(environment(settings), self.folder).run("apply", "--yes")
+        self._require_continued_views(Commands(environment(settings), self.folder).run("apply", "--yes").out)
         super()._declare(declarations)
 
     def _send_old_pings(self, settings: Settings) -> None:
@@ -194,11 +193,15 @@ class UpgradeTrial(ConvergenceTrial):
         self.processes.start("apply")
         if not self.wait_for_exit("apply", self.size.converge_seconds):
             self.add_violation(f"I6: `fluvial apply` has not finished: {self.processes.last_log_lines('apply')}")
-        old_names = re.findall(r"CREATE MATERIALIZED VIEW (\w+)", VIEWS + tolls.VIEWS) if self._had_views else ()
-        rebuilt = read_deployment(self.settings).rebuilds.keys() & old_names
-        if rebuilt - {tolls.CHANGED_VIEW}:
-            self.add_violation(f"views of the old version were rebuilt: {sorted(rebuilt)}")
+        self._require_continued_views((self.folder / "apply.log").read_text(), tolls.CHANGED_VIEW)
         self._end_phase("views added")
+
+    def _require_continued_views(self, output: str, *edited: str) -> None:
+        """Check the plans in the output of `fluvial apply`. The deployment record does not tell a rebuild from a resize."""
+        old_names = re.findall(r"CREATE MATERIALIZED VIEW (\w+)", VIEWS + tolls.VIEWS) if self._had_views else ()
+        rebuilt = set(re.findall(r"^(?:add|rebuild) (\w+)", output, re.M)).intersection(old_names)
+        if rebuilt != set(edited).intersection(old_names):
+            self.add_violation(f"these views of the old version were rebuilt: {sorted(rebuilt)}")
 
     def _run_old_version(self, stack: ExitStack) -> PlainProducer:
         """Its events are in order and have no duplicates, because version 0.1 neither repairs nor has identities in site_day."""
