@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import UTC
 from difflib import get_close_matches
 
 import pyarrow as pa
@@ -22,7 +23,7 @@ from fluvial.producers.convert.values import (
     is_measure,
     similar_to_number,
 )
-from fluvial.producers.event_topics import EventField, map_former_names
+from fluvial.producers.event_topics import EventField, EventTopic, event_fields, map_former_names
 from fluvial.producers.files.clocks import find_clock
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import ImportFileError, MeltedColumn, SourceFile, comparable_name, list_names
@@ -439,3 +440,20 @@ def _constant(f: EventField, text: str, request: ImportRequest) -> Column:
 def _unknown_name(wrong: str, names: Sequence[str], label: str) -> str:
     close = get_close_matches(wrong, names, n=1)
     return (f"did you mean {close[0]}? " if close else "") + f"{label} {list_names(names)}"
+
+
+def plan_table_rows(topic: EventTopic) -> ImportPlan:
+    """Return the plan for rows that already have the columns of a topic's table."""
+    fields = event_fields(topic.schema)
+    return ImportPlan(
+        fields,
+        topic.key,
+        topic.not_empty,
+        columns={one.name: one.name for one in fields},
+        constants={},
+        hashes={},
+        melt=(),
+        times=TimeRules(UTC),
+        nulls=(),
+        table=TableRules.of(topic.schema),
+    )

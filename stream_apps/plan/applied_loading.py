@@ -80,10 +80,10 @@ def read_proposed_declarations(settings: Settings) -> Declared:
         return with_sql(declared, list_sql_sources(read_applied_files(settings)))
     names = {function.name for one in declared.declarations for function in one.functions}
     stand_ins = [MissingFunction(outline) for outline in applied.functions if outline.name not in names]
-    kept = Declaration(topics=applied.topics, schemas=applied.schemas, functions=stand_ins)
+    from_python = Declaration(topics=applied.topics, schemas=applied.schemas, functions=stand_ins)
     # The settings choose the shipped applications again, so that they follow the installed release.
     sources = [source for source in applied.sql if source.origin != "shipped"]
-    return with_sql(replace(declared, declarations=(*declared.declarations, kept)), sources)
+    return with_sql(replace(declared, declarations=(*declared.declarations, from_python)), sources)
 
 
 def load_proposed_catalog(settings: Settings) -> Catalog:

@@ -205,7 +205,7 @@ class Rebuild:
 
 @dataclass(frozen=True, slots=True)
 class LegacyRebuild(Rebuild):
-    """That of a result of an earlier release which was no view. Its stored ``attributes`` are kept for its conversion."""
+    """The rebuild of an earlier release's result that was no view. Its stored ``attributes`` are kept for its conversion."""
 
     attributes: Mapping[str, Any] = field(default_factory=dict)
 

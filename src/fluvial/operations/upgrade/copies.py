@@ -4,14 +4,12 @@
 
 import asyncio
 from dataclasses import dataclass
-from datetime import UTC
 from typing import Any
 
 import numpy as np
 
 from fluvial.base.diagnostics.progress import ProgressMeter, ReportProgress
 from fluvial.base.formats.avro.encoder import Encoder
-from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.formats.quoting import quote_name
 from fluvial.base.transport.publisher import open_publisher
 from fluvial.base.transport.registry import Registry
@@ -19,10 +17,9 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.operations.audit.views.reference import ViewReference
 from fluvial.operations.upgrade.events import LogInput
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES
-from fluvial.producers.convert.times import TimeRules
-from fluvial.producers.event_topics import event_fields, event_topic
+from fluvial.producers.event_topics import event_topic
 from fluvial.producers.files.events import EventEncoder
-from fluvial.producers.files.import_plan import ImportPlan
+from fluvial.producers.files.import_plan import plan_table_rows
 from fluvial.producers.files.source_files import Chunk
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.bounds import read_logs
@@ -63,19 +60,7 @@ class Copier:
         topic_name = self.catalog.tables[name].topic
         topic = event_topic(self.catalog, topic_name)
         schema_id = self.registry.register(f"{topic_name}-value", topic.schema)
-        fields = event_fields(topic.schema)
-        plan = ImportPlan(
-            fields,
-            topic.key,
-            topic.not_empty,
-            columns={field.name: field.name for field in fields},
-            constants={},
-            hashes={},
-            melt=(),
-            times=TimeRules(UTC),
-            nulls=(),
-            table=TableRules.of(topic.schema),
-        )
+        plan = plan_table_rows(topic)
         # The stored values are pseudonyms already.
         encoder = EventEncoder(plan, Encoder(topic.schema, schema_id), privacy=NO_PRIVACY_RULES, check=None)
         [(count,)] = self.database.execute(f"SELECT count(*) FROM ({rows})").fetchall()

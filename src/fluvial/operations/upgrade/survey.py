@@ -170,15 +170,17 @@ class Survey:
 
     def _plan_lookup(self, topic: str) -> Change:
         name = name_lookup(self.settings, topic)
-        kept = f"keep the topic {topic}, which no erasure reaches any more"
+        keeping_effect = f"keep the topic {topic}, which no erasure reaches any more"
         table = self.catalog.tables.get(name)
         if table is None or not table.primary_key:
-            return Change(name, "convert", 0, ("it is a lookup, and no changing table has its name",), (kept,))
+            return Change(
+                name, "convert", 0, ("it is a lookup, and no changing table has its name",), (keeping_effect,)
+            )
         self._selects[name] = load_versions(
             self.database, self.settings, self.registry, topic, self.found.lookups[topic], table
         )
         effect = f"copy {count_of(self._count(self._selects[name]), 'version')} into table {name}"
-        return Change(name, "convert", 0, ("it is a lookup",), (effect, kept))
+        return Change(name, "convert", 0, ("it is a lookup",), (effect, keeping_effect))
 
     def _plan_view(self, view: PlannedView) -> Change:
         change = Change(

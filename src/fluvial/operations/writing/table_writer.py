@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass, replace
-from datetime import UTC
 from functools import cache
 from typing import Self
 
@@ -15,7 +14,6 @@ from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import StaticSchemas
-from fluvial.base.formats.avro.tables import TableRules
 from fluvial.base.formats.columnar.records import Mask
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher, open_publisher
@@ -31,10 +29,9 @@ from fluvial.operations.writing.ignored_rows import explain_ignored_rows, may_ig
 from fluvial.operations.writing.rows import compute_inserted_rows, find_deleted_events, find_deletions
 from fluvial.operations.writing.scripts import Delete, Insert
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
-from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.event_topics import EventTopic, event_fields, event_topic
 from fluvial.producers.files.events import EncodedEvents, EventEncoder, WorkerCheck
-from fluvial.producers.files.import_plan import ImportPlan
+from fluvial.producers.files.import_plan import plan_table_rows
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import Chunk
 from fluvial.producers.kafka_clock import event_clock
@@ -244,19 +241,7 @@ def _predict_result(
 
 def _encode(rows: pa.Table, destination: _Destination) -> list[EncodedEvents]:
     topic = destination.topic
-    fields = event_fields(topic.schema)
-    plan = ImportPlan(
-        fields,
-        topic.key,
-        topic.not_empty,
-        columns={field.name: field.name for field in fields},
-        constants={},
-        hashes={},
-        melt=(),
-        times=TimeRules(UTC),
-        nulls=(),
-        table=TableRules.of(topic.schema),
-    )
+    plan = plan_table_rows(topic)
     encoder = EventEncoder(plan, destination.encoder, privacy=destination.privacy, check=destination.check)
     return [encoder.encode(_as_chunk(rows, first)) for first in range(0, len(rows), CHUNK_ROWS)]
 

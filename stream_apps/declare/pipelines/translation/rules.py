@@ -78,7 +78,9 @@ def _list_steps(
     above, below = (
         (condition.beyond, -condition.beyond) if isinstance(condition, ZScore) else (condition.above, condition.below)
     )
-    breaches, clears, bounds = [], [], []
+    breaches = []
+    clears = []
+    bounds = []
     for bound, beyond, within, margin in ((above, ">", "<=", -condition.margin), (below, "<", ">=", condition.margin)):
         if bound is not None:
             breaches.append(f"rule__score {beyond} {float(bound)!r}::DOUBLE")
