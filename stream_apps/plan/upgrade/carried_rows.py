@@ -199,7 +199,10 @@ def _merge_values(carry: Carry, name: str) -> str:
         case "stddev_samp" | "stddev_pop":
             lost_degrees = int(merge.kind == "stddev_samp")
             within = f"sum(({count} - {lost_degrees}) * coalesce({value} * {value}, 0))"
-            between = f"sum({count} * {mean} * {mean}) - sum({count} * {mean}) * sum({count} * {mean}) / sum({count})"
+            # Covariances give the weighted distances from the average mean. Squares of large means would cancel all digits.
+            distances = f"(count({mean}) * covar_pop({count}, {mean}))"
+            squares = f"count({mean}) * covar_pop({count} * {mean}, {mean}) - avg({mean}) * {distances}"
+            between = f"{squares} - {distances} * {distances} / sum({count})"
             combined = f"sqrt(greatest({within} + {between}, 0) / (sum({count}) - {lost_degrees}))"
     # A row with one part keeps its value to the last digit.
     return f"(CASE WHEN count({mean}) > 1 THEN {combined} ELSE max({value}) END)::{merge.type}"

@@ -36,13 +36,14 @@ def find_merges(select, types):
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("shape", SELECTS)
-def test_view_with_carried_rows_equals_its_query_over_all_events(shape, seed):
+@pytest.mark.parametrize("level", [20, 1_000_000])
+def test_view_with_carried_rows_equals_its_query_over_all_events(level, shape, seed):
     rng = random.Random(seed)
     events = [
         {
             "k": rng.choice("abcdefgh"),
             "t": START + timedelta(minutes=minute),
-            "v": rng.choice([None, *[rng.gauss(20, 5)] * 3]),
+            "v": rng.choice([None, *[rng.gauss(level, 5)] * 3]),
         }
         for minute in range(400)
     ]
