@@ -127,7 +127,8 @@ def test_chart_can_be_used_by_keyboard(opened: OpenedPage) -> None:
     )
     page.keyboard.press("+")
     expect(page).to_have_url(re.compile("from=2026-03-01T08:30:00Z&to=2026-03-01T11:30:00Z"))
-    page.locator(".plot").first.focus()
+    expect(page.locator(FACTS)).to_contain_text("180 rows")
+    expect(page.locator(".plot").first).to_be_focused()
     page.keyboard.press("Shift+ArrowRight")
     expect(page).to_have_url(re.compile("from=2026-03-01T09:15:00Z&to=2026-03-01T12:15:00Z"))
 

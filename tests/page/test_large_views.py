@@ -1,7 +1,6 @@
 """A large view: its overview, and the search for its keys. DuckDB runs the page's statements."""
 
 import json
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from urllib.parse import parse_qs, urlsplit
 
@@ -83,17 +82,17 @@ class Views:
 
 
 @pytest.fixture
-def views(opened: OpenedPage) -> Iterator[Views]:
-    with duckdb.connect() as database:
-        database.execute(ROWS)
-        views = Views(opened, database)
-        opened.api.views = DECLARATIONS
-        tables = [views.describe(name) for name in ("shops", "hours")]
-        opened.page.route("**/v1/tables", lambda route: route.fulfill(json={"tables": tables}))
-        opened.page.route("**/v1/series*", lambda route: views.answer_series(route))
-        opened.page.route("**/v1/query*", lambda route: views.answer_query(route))
-        opened.page.route("**/v1/sql", lambda route: views.answer_sql(route))
-        yield views
+def views(opened: OpenedPage) -> Views:
+    database = opened.resources.enter_context(duckdb.connect())
+    database.execute(ROWS)
+    views = Views(opened, database)
+    opened.api.views = DECLARATIONS
+    tables = [views.describe(name) for name in ("shops", "hours")]
+    opened.page.route("**/v1/tables", lambda route: route.fulfill(json={"tables": tables}))
+    opened.page.route("**/v1/series*", lambda route: views.answer_series(route))
+    opened.page.route("**/v1/query*", lambda route: views.answer_query(route))
+    opened.page.route("**/v1/sql", lambda route: views.answer_sql(route))
+    return views
 
 
 def test_large_view_opens_with_its_size_and_its_largest_values(views: Views) -> None:
@@ -153,6 +152,7 @@ def test_sample_stays_if_the_scan_is_refused(views: Views) -> None:
     views.opened.expected.append("422")
     page = views.open("shops")
     expect(page.locator(".viewbody > .facts")).to_contain_text("A sample")
+    until(lambda: page.evaluate("true") and views.statements, 60, "the statement has arrived")
     problem = {"title": "Too much", "detail": "it would read too many rows", "estimate": 20_000_000}
     views.statements[0].fulfill(status=422, json=problem)
     expect(page.locator(".chart")).to_contain_text("It would read too many rows.")

@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 import pytest
@@ -27,12 +28,16 @@ ARGUMENTS = (
 
 @dataclass
 class OpenedPage:
-    """A page with its errors and warnings. Tests add parts of the messages that they provoke to ``expected``."""
+    """A page with its errors and warnings. Tests add parts of the messages that they provoke to ``expected``.
+
+    The page sends requests until it is left, so what answers them belongs in ``resources``, which are closed after that.
+    """
 
     page: Page
     api: FakeApi
     messages: list[str] = field(default_factory=list)
     expected: list[str] = field(default_factory=list)
+    resources: ExitStack = field(default_factory=ExitStack)
 
     def go(self, address: str) -> Page:
         """Open an address, relative to the API's URL."""
@@ -98,6 +103,7 @@ def opened(tab: Page, api: FakeApi) -> Iterator[OpenedPage]:
     tab.evaluate("localStorage.clear(); sessionStorage.clear()")  # a later API may get the same port
     tab.goto("about:blank")
     tab.unroute_all(behavior="ignoreErrors")  # only now, or the page's last requests would pass the test's routes
+    opened.resources.close()
     for event, listener in listeners.items():
         tab.remove_listener(event, listener)
     assert not opened.unexpected(), opened.unexpected()

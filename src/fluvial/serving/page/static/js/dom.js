@@ -24,10 +24,20 @@ export const h = (tag, attributes = {}, ...children) => fill(document.createElem
 export const svg = (tag, attributes = {}, ...children) =>
   fill(document.createElementNS(SVG, tag), attributes, children);
 
+/** Replace the children. If one of them has the focus, it keeps it, or passes it to the new control that takes its place. */
 export function replace(element, ...children) {
+  const focused = element.contains(document.activeElement) && document.activeElement !== element ? document.activeElement : null;
   element.replaceChildren();
   append(element, children);
+  if (focused) successorOf(focused, element)?.focus({ preventScroll: true });
   return element;
+}
+
+function successorOf(control, parent) {
+  if (control.isConnected) return control;
+  const controls = [...parent.querySelectorAll("a, button, input, select, [tabindex]")];
+  const isChart = (element) => element.classList.contains("plot");
+  return controls.find((other) => sign(other) === sign(control)) ?? (isChart(control) ? controls.find(isChart) : null);
 }
 
 /**
@@ -62,19 +72,6 @@ function matchAttributes(element, wanted) {
   for (const { name, value } of wanted.attributes) if (name !== "style" && element.getAttribute(name) !== value) element.setAttribute(name, value);
   // Setting the attribute would be an inline style, which the content security policy forbids.
   if (element.style.cssText !== wanted.style.cssText) element.style.cssText = wanted.style.cssText;
-}
-
-/** Like `replace`, but keeps the focus if there is an equal control among the new children. */
-export function renew(element, ...children) {
-  const focused = element.contains(document.activeElement) ? sign(document.activeElement) : null;
-  replace(element, ...children);
-  if (focused === null) return;
-  for (const control of element.querySelectorAll("a, button, input, select, [tabindex]")) {
-    if (sign(control) === focused) {
-      control.focus();
-      return;
-    }
-  }
 }
 
 const sign = (e) => [e.tagName, e.getAttribute("name"), e.getAttribute("aria-label"), e.tagName === "SELECT" ? "" : e.textContent].join();

@@ -1,7 +1,7 @@
 // The alerts of all rules, each with a link to the rows of its view.
 
 import { getJson } from "../api.js";
-import { h, renew, replace } from "../dom.js";
+import { h, replace } from "../dom.js";
 import { number, plural } from "../format.js";
 import { compareKeys, keyLabel, splitKey } from "../keys.js";
 import { changed } from "../router.js";
@@ -63,7 +63,7 @@ export function mount(root) {
 
   function drawHead({ range, from, to, rule, state, rules }) {
     const filter = (label, name, now, values) => select(label, name, now ?? "", [["", "all"], ...values.map((value) => [value, value])]);
-    renew(head, h("div", { class: "titleline" }, h("h1", {}, "Alerts")), h("div", { class: "toolbar" }, rangeBar({ range, shown: { from, to }, presets: PRESETS }), filter("Rule", "rule", rule, rules), filter("State", "state", state, ["firing", "resolved", "withdrawn", "suppressed"])));
+    replace(head, h("div", { class: "titleline" }, h("h1", {}, "Alerts")), h("div", { class: "toolbar" }, rangeBar({ range, shown: { from, to }, presets: PRESETS }), filter("Rule", "rule", rule, rules), filter("State", "state", state, ["firing", "resolved", "withdrawn", "suppressed"])));
   }
 
   return { update, unmount: () => asking?.abort() };

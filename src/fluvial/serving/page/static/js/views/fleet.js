@@ -2,7 +2,7 @@
 
 import { Problem } from "../api.js";
 import { cell, columnHead, dataTable, sortingHead } from "../cells.js";
-import { entitle, h, refresh, renew, replace } from "../dom.js";
+import { entitle, h, refresh, replace } from "../dom.js";
 import { save, spreadsheetCsv } from "../export.js";
 import { integer, plural } from "../format.js";
 import { keyLabel } from "../keys.js";
@@ -140,7 +140,7 @@ class FleetView {
     const controlState = JSON.stringify([table.name, silence.text, this.params.has("only"), this.isStale]);
     if (controlState === this.controlState) return;
     this.controlState = controlState;
-    renew(
+    replace(
       this.controls,
       select("View", "table", table.name, names.map((name) => [name, name]), (name) => go(link("fleet", { table: name }))),
       select("Silent after", "silent", silence.text, silence.options.map((text) => [text, spanLabel(text)])),

@@ -4,7 +4,7 @@ import { getJson } from "../api.js";
 import { columnHead, dataTable } from "../cells.js";
 import { ChartStack } from "../chart/stack.js";
 import { seriesColours } from "../colours.js";
-import { entitle, h, refresh, renew, replace } from "../dom.js";
+import { entitle, h, refresh, replace } from "../dom.js";
 import { drawer } from "../drawer.js";
 import { copyButton, takeAlong } from "../export.js";
 import { integer, plural } from "../format.js";
@@ -49,6 +49,7 @@ class MaterializedView {
     this.rows = dataTable("result", "Rows", [], []);
     this.bars = h("div");
     this.chart = h("div", { class: "chart" });
+    this.answer = h("div", { class: "answer" }, this.rows, this.chart);
     this.overview = new Overview({ lines: this.stack.element, drawKeys: (keys, column, signal) => this.drawKeys(keys, column, signal) });
     replace(root, h("div", { class: "split" }, drawer("Choose view and keys", this.side), h("div", { class: "pane workbench" }, this.head, this.body)));
   }
@@ -66,7 +67,7 @@ class MaterializedView {
   fail(problem, signal) {
     if (signal.aborted) return;
     this.asking.abort();
-    if (this.known && !this.side.hasChildNodes()) renew(this.side, tableChoice(this.known, null));
+    if (this.known && !this.side.hasChildNodes()) replace(this.side, tableChoice(this.known, null));
     this.table = null;
     replace(this.liveMark);
     replace(this.lag);
@@ -96,14 +97,14 @@ class MaterializedView {
     this.picker?.close();
     this.picker = table.key.length ? new Picker({ table: table.name, label: keyLabel(table.key), mayScan: true, noun: "keys", singular: "key", most: MOST_KEYS, onPick: (keys) => go(changed({ key: keys })) }) : null;
     entitle(table.name);
-    renew(this.side, tableChoice(known, table), this.picker?.element ?? h("p", { class: "hint" }, "This view has no key."));
+    replace(this.side, tableChoice(known, table), this.picker?.element ?? h("p", { class: "hint" }, "This view has no key."));
     this.node = graph?.find(({ kind, name }) => kind === "view" && name === table.name);
     const { sql, steps } = this.node ?? {};
     const definition = sql ? h("details", { open: true }, h("summary", {}, "SQL"), definitionOf(sql)) : null;
     const plan = steps ? h("details", {}, h("summary", {}, "How it is computed"), stepList(steps)) : null;
     const cql = table.cql ? h("details", { class: "cql" }, h("summary", {}, "Read it from Cassandra (CQL)"), h("div", {}, definitionOf(table.cql, "CQL that reads the view"), copyButton("Copy", table.cql))) : null;
     const titleline = h("div", { class: "titleline" }, h("h1", {}, table.name), replace(this.liveMark), replace(this.lag), this.node ? lineageOf(this.node, graph) : null);
-    renew(this.head, titleline, definition, cql, plan, replace(this.toolbar));
+    replace(this.head, titleline, definition, cql, plan, replace(this.toolbar));
   }
 
   async showKeys(signal) {
@@ -167,7 +168,7 @@ class MaterializedView {
     const { asked, source, resolutions } = first;
     this.units = units;
     replace(this.chart, this.stack.element, this.bars);
-    replace(this.body, this.facts, h("div", { class: "answer" }, this.rows, this.chart), takeAlong(queryOf(source, keys, first.queried)));
+    replace(this.body, this.facts, this.answer, takeAlong(queryOf(source, keys, first.queried)));
     const { lines, shown } = this.showRows(keys, first);
     const isAll = first.range.from === undefined && resolutions.length < 2;
     const ranges = table.time ? rangeBar({ range: isAll ? { text: "all" } : asked, shown, presets: spansOf(resolutions) }) : null;
@@ -184,7 +185,7 @@ class MaterializedView {
 
   showToolbar(ranges, sql, ...controls) {
     const timeColumn = ranges ? h("span", { class: "unit" }, `Range of ${this.table.time}`) : null;
-    renew(this.toolbar, timeColumn, ranges, controls, h("a", { href: link("sql", { sql }) }, "Filter and sort with SQL"));
+    replace(this.toolbar, timeColumn, ranges, controls, h("a", { href: link("sql", { sql }) }, "Filter and sort with SQL"));
   }
 
   /** Draw one column of the leading keys of an overview. Returns a note if the chart lacks older rows. */
