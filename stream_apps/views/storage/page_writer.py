@@ -19,6 +19,8 @@ SERIES_ROWS = 4
 SERIES_BLOCK_SCALE = 4
 # With fewer rows in a block, beginning its pages takes longer than compressing their values.
 SHORT_BLOCK_ROWS = 256
+# A page whose times are less than a day apart is only searched by the events that are late by about its age.
+BRIEF_SPAN_US = 24 * 3_600_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +30,7 @@ class PageWriter:
     workspace: Workspace
     is_by_time: bool
     keeps_series_whole: bool
+    has_hidden_series: bool
 
     def create_page(self, changes: NetChanges, *, is_brief: bool, is_cold: bool, is_large: bool) -> Page:
         """Store sorted changes. The next write replaces brief ones, and no batch reads cold ones."""
@@ -43,13 +46,12 @@ class PageWriter:
 
     def _choose_block_rows(self, changes: NetChanges, size_bytes: int) -> int | None:
         block_rows = choose_block_rows(changes.rows, size_bytes)
-        if block_rows is None:
-            return None
-        if self.is_by_time and SERIES_ROWS * np.count_nonzero(starts_of(changes.keys[0])) <= changes.rows:
+        if block_rows is None or not self.is_by_time:
+            return block_rows
+        scopes, positions, _ = changes.keys
+        span_us = int(positions.max()) - int(positions.min())
+        has_series = SERIES_ROWS * np.count_nonzero(starts_of(scopes)) <= changes.rows
+        if has_series or (self.has_hidden_series and 0 < span_us < BRIEF_SPAN_US):
             return None if self.keeps_series_whole else SERIES_BLOCK_SCALE * block_rows
-        positions = changes.keys[1]
-        if self.is_by_time and block_rows < SHORT_BLOCK_ROWS and positions.min() < positions.max():
-            return (
-                SERIES_BLOCK_SCALE * block_rows
-            )  # most of these rows are of past windows, which only late events look up
-        return block_rows
+        # With several times, most of these rows are of past windows, which only late events look up.
+        return SERIES_BLOCK_SCALE * block_rows if span_us and block_rows < SHORT_BLOCK_ROWS else block_rows

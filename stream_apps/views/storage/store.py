@@ -68,6 +68,7 @@ class MergePolicy:
         extends_runs: whether large changes that follow all keys of the newest run become part of it. Such a run is not
             copied for the sake of much smaller ones.
         keeps_series_whole: whether time series get no blocks, which makes their files smaller.
+        has_hidden_series: whether its rows are time series although their scopes differ, and no query searches a scope.
     """
 
     large_merge_factor: int = MERGE_FACTOR
@@ -79,6 +80,7 @@ class MergePolicy:
     is_only_scanned: bool = False
     extends_runs: bool = False
     keeps_series_whole: bool = False
+    has_hidden_series: bool = False
 
     def adapt_to(self, access: Access) -> "MergePolicy":
         """Return the policy for a store with these scopes."""
@@ -139,7 +141,7 @@ class Store:
         self._is_by_time = is_by_time
         self._policy = policy
         self._format = PageFormat(schema, adapt)
-        self._writer = PageWriter(workspace, is_by_time, policy.keeps_series_whole)
+        self._writer = PageWriter(workspace, is_by_time, policy.keeps_series_whole, policy.has_hidden_series)
         self._list = RunList(workspace, self._format)
         self._long_merge: _Merge | None = None
 

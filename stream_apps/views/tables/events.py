@@ -90,6 +90,7 @@ class EventTable(StoredTable):
         policy = MergePolicy(
             sealed_bytes=SEALED_BYTES,
             keeps_series_whole=not (has_separate_index and self.declared.time),  # see `_read_by_times`
+            has_hidden_series=is_own_index and not self.declared.scope_columns,
             is_only_scanned=not is_own_index,
         )
         stores = {ROWS: Store(self._workspace, schema, is_by_time=True, policy=policy, adapt=match_names)}

@@ -25,6 +25,7 @@ from support.file_reads import count_reads, open_directory, upload_state
 LARGE = 1 << 30
 # The rows of `make_rows` hardly compress.
 MAX_BLOCK_BYTES = 1_500
+HIDDEN_SERIES = store.MergePolicy(keeps_series_whole=True, has_hidden_series=True)
 
 
 @pytest.fixture(autouse=True)
@@ -272,11 +273,19 @@ def test_file_with_an_index_is_ordinary_parquet(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("scopes", "keeps_series_whole", "has_index"), [(10, True, False), (10, False, True), (1_000, True, True)]
+    ("scopes", "step_us", "policy", "has_index"),
+    [
+        (10, 1, store.MergePolicy(keeps_series_whole=True), False),
+        (10, 1, store.MergePolicy(), True),
+        (1_000, 1, store.MergePolicy(keeps_series_whole=True), True),
+        (1_000, 1, HIDDEN_SERIES, False),
+        # Every batch may search a file whose events have the same time, or times from many days.
+        (1_000, 0, HIDDEN_SERIES, True),
+        (1_000, 3_600_000_000, HIDDEN_SERIES, True),
+    ],
 )
-def test_only_the_series_of_event_tables_have_no_blocks(tmp_path, scopes, keeps_series_whole, has_index):
-    policy = store.MergePolicy(keeps_series_whole=keeps_series_whole)
-    rows = with_columns(make_rows(1_000), {SCOPE: np.arange(1_000) % scopes, POSITION: np.arange(1_000)})
+def test_only_the_series_of_event_tables_have_no_blocks(tmp_path, scopes, step_us, policy, has_index):
+    rows = with_columns(make_rows(1_000), {SCOPE: np.arange(1_000) % scopes, POSITION: step_us * np.arange(1_000)})
     writer = store.Store(Workspace(tmp_path, LARGE, LARGE), rows.schema, is_by_time=True, policy=policy)
     writer.write(rows)
     [segment] = writer.segments
