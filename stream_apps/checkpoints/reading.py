@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
 from typing import Any
 
-from fluvial.base.transport.admin import count_partitions
+from fluvial.base.transport.admin import count_partitions, partition_counts
 from fluvial.base.transport.client_pool import CLIENT_POOL
 from fluvial.base.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 from fluvial.errors import CheckpointError, TransportError, UnknownFormatError
@@ -374,3 +374,16 @@ class CheckpointFollower:
             self._has_new_records = True
             yield record
             self._next[record.partition] = record.offset + 1
+
+
+def follow_checkpoints(settings: Settings, topics: Iterable[str]) -> CheckpointFollower:
+    """Return a follower for all partitions of some topics, in the generation of the workers. Blocking.
+
+    Raises:
+        ProvisioningError, TransportError: a topic is missing, or Kafka does not answer.
+    """
+    names = list(topics)
+    checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    counts = partition_counts(settings.kafka, {*names, checkpoints})
+    places = [StateId(name, number, settings.worker.generation) for name in names for number in range(counts[name])]
+    return CheckpointFollower(settings.kafka, checkpoints, counts[checkpoints], places)

@@ -11,7 +11,7 @@ from fluvial.testing.loop import Process, StuckError, Trace, VirtualLoop, curren
 
 @pytest.fixture
 def loop() -> Iterator[VirtualLoop]:
-    loop = VirtualLoop(Trace(keep=False), max_steps=100)
+    loop = VirtualLoop(Trace(), max_steps=100)
     yield loop
     loop.shut_down()
 
@@ -104,7 +104,7 @@ def test_shutting_down_also_closes_the_tasks_that_it_causes():
         finally:
             await asyncio.shield(report)
 
-    loop = VirtualLoop(Trace(keep=False), max_steps=100)
+    loop = VirtualLoop(Trace(), max_steps=100)
     service = loop.create_task(serve())
     loop.run_until_complete(asyncio.sleep(1))
     loop.shut_down()

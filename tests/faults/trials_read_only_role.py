@@ -12,7 +12,7 @@ import pytest
 from cassandra import Unauthorized
 
 from fluvial.base.cassandra import CassandraError, connected
-from fluvial.deployment.monitoring.servers import table_sizes
+from fluvial.deployment.monitoring.server_status import table_sizes
 from fluvial.operations.cluster import artifacts
 from fluvial.operations.cluster.java import find_java
 from fluvial.operations.cluster.servers.cassandra import CassandraNode

@@ -12,10 +12,10 @@ from confluent_kafka import TopicPartition
 from fluvial.base.diagnostics.progress import no_report
 from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.base.transport.registry import Registry
-from fluvial.cli.audit import _audit_as_json, _audit_as_text
+from fluvial.cli.audit_report import audit_as_json, audit_as_text
+from fluvial.operations.audit.auditor import Audit
 from fluvial.operations.audit.copies import AuditedCopy, audit_copies
 from fluvial.operations.audit.copy_comparison import CopyOutcome
-from fluvial.operations.audit.results import Audit
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.producers.external.positions import read_positions
 from fluvial.services.external import open_copiers
@@ -64,13 +64,13 @@ def test_a_planted_loss_and_a_planted_duplicate_are_found(cluster_settings: Sett
         assert producer.flush(60) == 0
 
         result = Audit((), copies=(audit(deployment),))
-        report = json.loads(_audit_as_json(result))
+        report = json.loads(audit_as_json(result))
         counts = {
             difference["kind"]: difference["count"] for difference in report["copies"][0]["outcome"]["differences"]
         }
         assert counts == {"missing": 2, "repeated": 1, "missing dead letter": 1}
         assert not report["ok"]
-        assert f"{source.name}[0]@5 to 6: events that the copy lacks: 2" in _audit_as_text(result, by_partition=False)
+        assert f"{source.name}[0]@5 to 6: events that the copy lacks: 2" in audit_as_text(result, by_partition=False)
 
 
 @pytest.mark.extended

@@ -8,7 +8,8 @@ from confluent_kafka import Producer
 
 from fluvial import Fluvial
 from fluvial.base.transport.connection import librdkafka_config
-from fluvial.deployment.monitoring.paused_views import read_paused_views
+from fluvial.deployment.monitoring.paused_views import find_paused_views
+from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.metrics_port import free_port
 from support.settings import configured
@@ -56,7 +57,7 @@ def test_no_task_fails_for_any_kind_of_view(cluster_settings, tmp_path, monkeypa
 
     def operate(views):
         publish(views, source)
-        until(lambda: read_paused_views(views.settings), 120)
+        until(lambda: find_paused_views(read_newest_manifests(views.settings)), 120)
         list_waiting_timers = watch.begin_round()
         until(lambda: not list_waiting_timers(), 120)
         with views.serving_api() as api:

@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from fluvial.base.cassandra import CassandraError, connected
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.monitoring.servers import KafkaStatus, NotAnswering, kafka_status, read_status
+from fluvial.deployment.monitoring.server_status import KafkaStatus, NotAnswering, kafka_status, read_status
 from fluvial.deployment.provision.topics import delete_topics, ensure_topics, topic_spec
 from fluvial.operations.cluster import ClusterSpec, LocalCluster, artifacts
 from fluvial.operations.cluster.java import ClassArchive, find_java

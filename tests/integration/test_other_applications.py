@@ -20,7 +20,7 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.connection import aiokafka_config
 from fluvial.base.transport.groups import CommittedOffsets
 from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, read_range
-from fluvial.deployment.monitoring.servers import kafka_status
+from fluvial.deployment.monitoring.server_status import kafka_status
 from fluvial.deployment.trimming import trim_topics
 from fluvial.errors import TransportError
 from fluvial.producers.kafka_clock import event_clock

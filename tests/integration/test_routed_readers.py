@@ -10,7 +10,7 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.messages import write_records
 from fluvial.deployment.monitoring.observer import DeploymentObserver
-from fluvial.deployment.monitoring.servers import kafka_status
+from fluvial.deployment.monitoring.server_status import kafka_status
 from fluvial.deployment.stores.losses import find_losses
 from fluvial.operations.apply.moving.mover import StateMover
 from fluvial.operations.doctor import examine

@@ -8,7 +8,7 @@ from confluent_kafka.admin import NewTopic
 from fluvial.base.transport.admin import admin_client
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.dead_letters.letters import DeadLetterLog
-from fluvial.deployment.monitoring.servers import read_status
+from fluvial.deployment.monitoring.server_status import read_status
 from fluvial.settings import Settings
 from support.deployment import READING
 from support.settings import configured

@@ -10,7 +10,8 @@ import duckdb
 import pytest
 
 from fluvial import Fluvial
-from fluvial.deployment.monitoring.paused_views import read_paused_views
+from fluvial.deployment.monitoring.paused_views import find_paused_views
+from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.isolation import suspended as frozen
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
@@ -74,7 +75,9 @@ def test_slow_and_failing_views_hold_back_only_their_readers(cluster_settings, t
             try:
                 await require_fresh(app, "FROM total")
                 faults.update(["memory", "time"])
-                await asyncio.to_thread(until, lambda: is_in_lane.is_set() and read_paused_views(views.settings), 180)
+                await asyncio.to_thread(
+                    until, lambda: is_in_lane.is_set() and find_paused_views(read_newest_manifests(views.settings)), 180
+                )
                 await require_fresh(app, "FROM total")
                 status = await asyncio.to_thread(views.commands.run, "status", "--format", "json", code=None)
                 reasons = {paused["view"]: paused["reason"] for paused in json.loads(status.out)["paused_views"]}
@@ -97,4 +100,4 @@ def test_slow_and_failing_views_hold_back_only_their_readers(cluster_settings, t
         faults.clear()
         asyncio.run(catch_up_live(views))
         assert views.differences() == {}
-        assert not read_paused_views(views.settings)
+        assert not find_paused_views(read_newest_manifests(views.settings))

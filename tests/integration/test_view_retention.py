@@ -1,10 +1,10 @@
 """The rows of a view expire in Cassandra, and its retention can change while services run."""
 
+import json
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fluvial.deployment.monitoring.stored_tables import summarize_tables
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
@@ -45,7 +45,12 @@ def test_rows_expire_and_follow_a_changed_retention(cluster_settings, tmp_path):
         far_order = make_order(4, timedelta(days=-30_000))
         views.publish("orders", [old_order, make_order(2, timedelta(hours=1)), timeless_order, far_order])
         until(lambda: list_ids() == [1, 2, 3, 4], 120)
-        until(lambda: summarize_tables(views.settings, views.catalog)[0].rows == 4, 120)
+
+        def count_stored_rows():
+            status = json.loads(views.commands.run("status", "--format", "json", code=None).out)
+            return [table["rows"] for table in status["stored_tables"]]
+
+        until(lambda: count_stored_rows()[:1] == [4], 120)
 
         edit("retention = '36 hours'")
         refused = views.commands.run("apply", code=None)

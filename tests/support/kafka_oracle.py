@@ -13,7 +13,7 @@ from uuid import UUID
 
 from confluent_kafka import Consumer, Message
 
-from fluvial.operations.audit.plain_reading import (
+from support.plain_reading import (
     RegistryUnreachableError,
     Schema,
     SchemaById,

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from fluvial.operations.audit.plain_reading import read_messages, unframed
 from fluvial.settings import Settings
 from support.kafka_oracle import registry
+from support.plain_reading import read_messages, unframed
 from support.transport import ends
 
 READINGS = "iot.readings"

@@ -1,33 +1,23 @@
 """``fluvial audit`` and ``fluvial ledger``."""
 
 import json
-from collections.abc import Iterator
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import typer
 
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime, parse_time
-from fluvial.cli.audited_views import format_views
-from fluvial.cli.console import columns, print_error, progress
-from fluvial.cli.copy_audit_view import format_copies
+from fluvial.cli.console import print_error, progress
 from fluvial.cli.options import PartitionsOption, partition_range, warn_without_effect
 from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.errors import FluvialError
-
-if TYPE_CHECKING:
-    from fluvial.deployment.ledger.balance import LedgerLine
-    from fluvial.operations.audit.results import Audit
 
 WRONG, UNKNOWN = 1, 2
 SINK_SECONDS = 30.0
 DIFFERENCES = 20
 Level = Literal["ONE", "LOCAL_ONE", "TWO", "QUORUM", "LOCAL_QUORUM", "EACH_QUORUM", "ALL"]
 ByPartitionOption = Annotated[bool, typer.Option("--by-partition", help="Show one line per partition instead of sums.")]
-
-OUTCOMES = ("records", "marks", "aggregated", "duplicates", "dead_lettered")
-OPTIONAL_COLUMNS = ("filtered", "skipped")
 
 
 def register(app: typer.Typer) -> None:
@@ -69,8 +59,9 @@ def audit(
 
     Example: fluvial audit building_day --recompute
     """
+    from fluvial.cli.audit_report import audit_as_json, audit_as_text
     from fluvial.operations.audit.auditor import Auditor
-    from fluvial.operations.audit.options import AuditSelection, RowAuditOptions, WindowStarts
+    from fluvial.operations.audit.options import AuditSelection, RowAuditOptions
     from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     only = {"--sample": sample, "--from": start, "--to": end, "--consistency": consistency}
@@ -85,118 +76,21 @@ def audit(
     try:
         settings = settings_for({"cassandra.read_consistency": consistency})
         now = datetime.now(UTC)
-        starts = WindowStarts(
-            *(None if text is None else ms_from_datetime(parse_time(text, now)) for text in (start, end))
-        )
-        rows = RowAuditOptions(AuditSelection(sample, seed, starts), limit, wait) if recompute else None
+        begin_ms, end_ms = (None if text is None else ms_from_datetime(parse_time(text, now)) for text in (start, end))
+        rows = RowAuditOptions(AuditSelection(sample, seed, begin_ms, end_ms), limit, wait) if recompute else None
         with progress() as report:
-            found = Auditor(
+            auditor = Auditor(
                 settings, load_applied_catalog(settings), views or [], report, partition_range(partitions)
-            ).audit(rows)
+            )
+            result = auditor.audit(rows)
     except FluvialError as e:
         print_error(e.message, e.hint)
         raise typer.Exit(UNKNOWN) from None
-    typer.echo(_audit_as_json(found) if fmt == "json" else _audit_as_text(found, by_partition=by_partition))
-    if not found.ok:
+    typer.echo(audit_as_json(result) if fmt == "json" else audit_as_text(result, by_partition=by_partition))
+    if not result.ok:
         raise typer.Exit(WRONG)
-    if found.undecided_views:
+    if result.undecided_views:
         raise typer.Exit(UNKNOWN)
-
-
-def _audit_as_text(audit: "Audit", *, by_partition: bool) -> str:
-    """Format the ledger, then list all problems and notes, and end with a summary."""
-    parts = [_ledger_table(audit, by_partition)]
-    if wrong := list(_ledger_problems(audit)):
-        parts.append("\n".join(wrong))
-    if notes := list(_notes(audit)):
-        parts.append("\n".join(notes))
-    if audit.views:
-        parts.append(format_views(audit.views))
-    if audit.copies:
-        parts.append(format_copies(audit.copies))
-    return "\n\n".join([*parts, _verdict(audit)])
-
-
-def _audit_as_json(audit: "Audit") -> str:
-    """Format everything as one JSON document with ``ok``, ``books``, ``copies`` and ``views``."""
-    ledgers = [
-        asdict(line) | {"ok": not line.problems, "waiting": line.waiting, "gaps": line.log.gaps} for line in audit.lines
-    ]
-    copies = [asdict(copy) | {"ok": not copy.problems} for copy in audit.copies]
-    views = [asdict(view) | {"ok": not view.problems and not view.doubts} for view in audit.views]
-    document = {
-        "ok": audit.ok and not audit.undecided_views,
-        "books": ledgers,
-        "copies": copies,
-        "views": views,
-    }
-    return json.dumps(document, default=str)
-
-
-def _ledger_table(audit: "Audit", by_partition: bool) -> str:
-    rows: dict[tuple[str, str], list[int]] = {}
-    wrong: set[tuple[str, str]] = set()
-    ledgers = [line.ledger for line in audit.lines if line.ledger]
-    outcomes = (*OUTCOMES, *(name for name in OPTIONAL_COLUMNS if any(getattr(x, name) for x in ledgers)))
-    for line in audit.lines:
-        name = line.name, line.topic + (f"[{line.partition}]" if by_partition else "")
-        row = rows.setdefault(name, [0] * (len(outcomes) + 2))
-        values = [getattr(line.ledger, outcome) if line.ledger else 0 for outcome in outcomes]
-        for i, value in enumerate([*values, line.log.present, line.waiting]):
-            row[i] += value
-        if line.problems:
-            wrong.add(name)
-    titles = [
-        "NAME",
-        "TOPIC",
-        "READ",
-        *(f.upper().replace("_", "-") for f in outcomes[1:]),
-        "IN LOG",
-        "WAITING",
-        "VERDICT",
-    ]
-    message = [[*name, *(f"{v:,}" for v in row), "WRONG" if name in wrong else "adds up"] for name, row in rows.items()]
-    return columns(titles, message)
-
-
-def _ledger_problems(audit: "Audit") -> Iterator[str]:
-    for line in audit.lines:
-        for problem in line.problems:
-            yield f"{line.name} {line.topic}[{line.partition}]: {problem}"
-
-
-def _notes(audit: "Audit") -> Iterator[str]:
-    empty = sum(line.ledger is None for line in audit.lines)
-    if empty:
-        yield f"{empty} partitions have no checkpoint yet."
-    yield from dict.fromkeys(
-        f"{line.topic}[{line.partition}]: {note}" for line in audit.lines if line.ledger for note in line.notes
-    )
-
-
-def _verdict(audit: "Audit") -> str:
-    if audit.ok and audit.undecided_views:
-        return f"Not verified: {', '.join(audit.undecided_views)}. No other problems were found."
-    if audit.ok:
-        read = sum({(line.topic, line.partition): line.log.present for line in audit.lines}.values())
-        compared = ""
-        if audit.views:
-            compared += f"; {sum(view.equal for view in audit.views):,} rows of views are equal"
-        if unchecked := sum(sum(view.not_compared.values()) for view in audit.views):
-            compared += f"; {unchecked:,} rows not compared"
-        if skipped := [copy.topic for copy in audit.copies if copy.skip_reason]:
-            compared += f"; copies not compared: {', '.join(skipped)}"
-        if audit.uncompared_views:
-            compared += "; the rows of views were not compared"
-        scope = " in the ledger" if audit.uncompared_views else ""
-        return f"No problems found{scope}: {read:,} records in the log, each with one outcome{compared}."
-    ledgers = sum(len(line.problems) for line in audit.lines)
-    counts = [f"{ledgers} in the ledger"]
-    if audit.views:
-        counts.append(f"{sum(view.problems for view in audit.views)} in the views")
-    if audit.copies:
-        counts.append(f"{sum(copy.problems for copy in audit.copies)} in the copies")
-    return f"Problems found: {', '.join(counts)}."
 
 
 def ledger(
@@ -214,6 +108,7 @@ def ledger(
 
     Example: fluvial ledger --by-partition
     """
+    from fluvial.cli.ledger_table import LedgerRow, format_ledger
     from fluvial.deployment.ledger.balance import read_ledger
 
     settings, catalog = settings_and_catalog()
@@ -221,26 +116,14 @@ def ledger(
     if fmt == "json":
         for line in lines:
             typer.echo(json.dumps(asdict(line) | {"adds_up": line.adds_up}))
+    elif lines:
+        topics = (f"{line.topic}[{line.partition}]" if by_partition else line.topic for line in lines)
+        rows = [
+            LedgerRow(line.name, topic, line, {"behind": line.end - line.covered}, line.adds_up)
+            for line, topic in zip(lines, topics, strict=True)
+        ]
+        typer.echo(format_ledger(rows))
     else:
-        _table(lines, by_partition)
+        typer.echo("No checkpoints yet: run `fluvial worker` or `fluvial run`.", err=True)
     if not all(line.adds_up for line in lines):
         raise typer.Exit(1)
-
-
-def _table(lines: "list[LedgerLine]", by_partition: bool) -> None:
-    rows: dict[tuple[str, str], list[int]] = {}
-    wrong: set[tuple[str, str]] = set()
-    shown = (*OUTCOMES, *(name for name in OPTIONAL_COLUMNS if any(getattr(line, name) for line in lines)))
-    for line in lines:
-        name = line.name, line.topic + (f"[{line.partition}]" if by_partition else "")
-        row = rows.setdefault(name, [0] * (len(shown) + 1))
-        for i, value in enumerate([*(getattr(line, c) for c in shown), line.end - line.covered]):
-            row[i] += value
-        if not line.adds_up:
-            wrong.add(name)
-    if not rows:
-        typer.echo("No checkpoints yet: run `fluvial worker` or `fluvial run`.", err=True)
-        return
-    titles = ["NAME", "TOPIC", *(c.upper().replace("_", "-") for c in shown), "BEHIND", "ADDS UP"]
-    cells = [[*name, *(f"{v:,}" for v in row), "NO" if name in wrong else "yes"] for name, row in rows.items()]
-    typer.echo(columns(titles, cells))

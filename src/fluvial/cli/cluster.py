@@ -2,12 +2,14 @@
 
 import json
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from fluvial.base.diagnostics.counts import count_of
 from fluvial.cli.consent import AcceptDataLossOption, Consent
 from fluvial.cli.console import progress
 from fluvial.cli.options import TextOrJsonOption, YesOption, declarations_file
@@ -149,13 +151,8 @@ def status(
     Example: fluvial status
     """
     from fluvial.cli.status_summary import UNLIMITED, format_summary
-    from fluvial.cli.status_view import (
-        SqlStatus,
-        format_details,
-        status_as_json,
-        status_as_text,
-    )
-    from fluvial.deployment.monitoring.servers import read_status
+    from fluvial.cli.status_view import format_details, status_as_json, status_as_text
+    from fluvial.deployment.monitoring.server_status import read_status
     from fluvial.operations.cluster import LocalCluster
     from fluvial.operations.overview import read_overview, read_running_command
     from fluvial.settings import cluster_dir
@@ -175,8 +172,7 @@ def status(
         typer.secho(verdict, fg="red" if overview.problems else "green", bold=True)
         typer.echo(rest)
         if everything:
-            details = status_as_text(servers, report, SqlStatus.from_overview(overview))
-            typer.echo(f"\n{details}")
+            typer.echo(f"\n{status_as_text(servers, report, overview)}")
     else:
         typer.echo(status_as_json(servers, report, overview, running_command))
     if not report.ok or not all(s.running for s in servers):
@@ -192,11 +188,8 @@ def _watch(interval: float, output: str, as_text: "Callable[[DeploymentStatus], 
     from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     settings = load_settings()
-    look = DeploymentObserver(settings, load_applied_catalog(settings))
-    try:
-        watch(look, interval, output, as_text)
-    finally:
-        look.close()
+    with closing(DeploymentObserver(settings, load_applied_catalog(settings))) as observer:
+        watch(observer, interval, output, as_text)
 
 
 def _print_addresses(cluster: "LocalCluster") -> None:
@@ -251,26 +244,26 @@ def doctor(
         settings = settings_for({})
         check_local_cluster(settings)
     except ClusterError as e:
-        found = [Advice("error", "servers", e.message, "commands would read and write another cluster", e.hint)]
+        findings = [Advice("error", "servers", e.message, "commands would read and write another cluster", e.hint)]
     except SettingsError as e:
-        found = [Advice("error", "settings", e.message, "no command works with invalid settings", e.hint)]
+        findings = [Advice("error", "settings", e.message, "no command works with invalid settings", e.hint)]
     else:
-        found = examine(settings, load_applied_catalog(settings), cluster_dir())
-    _print(found, output)
-    if any(a.level == "error" for a in found):
+        findings = examine(settings, load_applied_catalog(settings), cluster_dir())
+    _print(findings, output)
+    if any(a.level == "error" for a in findings):
         raise typer.Exit(1)
 
 
-def _print(found: "list[Advice]", output: str) -> None:
+def _print(findings: "list[Advice]", output: str) -> None:
     if output == "json":
-        typer.echo(json.dumps([asdict(a) for a in found], indent=2))
+        typer.echo(json.dumps([asdict(a) for a in findings], indent=2))
         return
-    for a in found:
+    for a in findings:
         typer.secho(f"{a.level:<8}", fg=COLOURS[a.level], nl=False)
         typer.echo(f" {a.area:<10} {a.what}")
         if a.why:
             typer.echo(f"{'':20}why: {a.why}")
         if a.do:
             typer.echo(f"{'':20}do:  {a.do}")
-    counted = {level: sum(a.level == level for a in found) for level in ("error", "warning", "note")}
-    typer.echo(", ".join(f"{n} {level}{'s' if n != 1 else ''}" for level, n in counted.items()))
+    counted = {level: sum(a.level == level for a in findings) for level in ("error", "warning", "note")}
+    typer.echo(", ".join(count_of(n, level) for level, n in counted.items()))

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_millis, ms_from_datetime, parse_time
 from fluvial.cli.console import columns, confirm
 from fluvial.cli.options import YesOption
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from fluvial.deployment.dead_letters.inspection import DeadLetterCheck, DeadLetterDetails
     from fluvial.deployment.dead_letters.letters import (
         DeadLetterFilter,
-        DeadLetterGroup,
         DeadLetterLog,
         DeadLetterSummary,
         StoredDeadLetter,
@@ -99,9 +99,9 @@ def list_(
     with registry:
         counts = log.topics(topics or [])
         counts |= {} if at else log.sources_of(counts)
-        wanted = _filter(_states(state), topics, stages, errors, since, until, partitions, at)
+        selection = _filter(_states(state), topics, stages, errors, since, until, partitions, at)
         summary = DeadLetterSummary(limit, by_partition=by_partition)
-        repeats = summarize(log, counts, wanted, summary)
+        repeats = summarize(log, counts, selection, summary)
     _warn_unreadable(log)
     if fmt == "json":
         list_as_json(summary)
@@ -127,8 +127,8 @@ def show(
     where = parse_at(place)
     settings, registry, log = _open_log()
     with registry:
-        found = find(log, registry, _check(settings, registry), topic, where)
-    for one in found:
+        details = find(log, registry, _check(settings, registry), topic, where)
+    for one in details:
         if fmt == "json":
             shown_as_json(one)
         else:
@@ -176,12 +176,12 @@ def redrive(
     settings, registry, log = _open_log()
     with registry:
         counts = log.topics(topics or [])
-        wanted = _require_filter(
+        selection = _require_filter(
             _filter(OPEN, topics, stages, errors, since, until, partitions, at), topics, everything
         )
         rules = RedriveRules(max_attempts, None if unchecked else _check(settings, registry))
         plan, ends = RedriveOutcome(), dict[tuple[str, int], int]()
-        letters = pending(log, counts, wanted, seen=ends)
+        letters = pending(log, counts, selection, seen=ends)
         plan.handled = sum(len(batch) for batch in sendable(letters, rules, plan, BATCH))
         if not plan.total:
             typer.echo("Nothing to redrive: no open dead letter matches.", err=True)
@@ -190,17 +190,17 @@ def redrive(
         if dry_run or not plan.handled:
             raise typer.Exit(0 if dry_run or not plan.remaining else 1)
         if not yes:
-            confirm(f"Send {_counted(plan.handled, 'record')} again?")
+            confirm(f"Send {count_of(plan.handled, 'record')} again?")
         size = max(1, min(BATCH, int(rate))) if rate else BATCH
         outcome = RedriveOutcome()
         with DeadLetterHandler(settings.kafka, external=_external(settings, registry, counts)) as handling:
             # From here on no other redrive can be running, so the marks are final.
-            letters = pending(log, counts, wanted, upto=ends)
+            letters = pending(log, counts, selection, upto=ends)
             for batch in limit_rate(sendable(letters, rules, outcome, size), rate):
                 refused = handling.redrive(batch)
                 outcome.refused |= refused
                 outcome.handled += len(batch) - len(refused)
-    typer.echo(f"{_counted(outcome.handled, 'record')} sent again.")
+    typer.echo(f"{count_of(outcome.handled, 'record')} sent again.")
     for place, why in outcome.refused.items():
         typer.echo(f"skipped: {place}: Kafka rejected it: {why}", err=True)
     if outcome.remaining:
@@ -250,25 +250,25 @@ def discard(
     settings, registry, log = _open_log()
     with registry:
         counts = log.topics(topics or [])
-        wanted = _require_filter(
+        selection = _require_filter(
             _filter(OPEN, topics, stages, errors, since, until, partitions, at), topics, everything
         )
         ends: dict[tuple[str, int], int] = {}
-        count = sum(1 for _ in pending(log, counts, wanted, seen=ends))
+        count = sum(1 for _ in pending(log, counts, selection, seen=ends))
         if not count or dry_run:
             typer.echo(
-                f"{_counted(count, 'open dead letter')} would be discarded." if count else "Nothing to discard.",
+                f"{count_of(count, 'open dead letter')} would be discarded." if count else "Nothing to discard.",
                 err=True,
             )
             return
         if not yes:
-            confirm(f"Discard {_counted(count, 'dead letter')}?")
+            confirm(f"Discard {count_of(count, 'dead letter')}?")
         done = 0
         with DeadLetterHandler(settings.kafka) as handling:
-            for batch in in_batches(pending(log, counts, wanted, upto=ends), BATCH):
+            for batch in in_batches(pending(log, counts, selection, upto=ends), BATCH):
                 handling.discard(batch, reason)
                 done += len(batch)
-    typer.echo(f"{_counted(done, 'dead letter')} discarded.")
+    typer.echo(f"{count_of(done, 'dead letter')} discarded.")
 
 
 def _pass_bad_ranges(topics: list[str], reason: str, *, is_dry_run: bool) -> None:
@@ -348,22 +348,22 @@ def _filter(
     )
 
 
-def _require_filter(wanted: "DeadLetterFilter", topics: list[str] | None, everything: bool) -> "DeadLetterFilter":
+def _require_filter(selection: "DeadLetterFilter", topics: list[str] | None, everything: bool) -> "DeadLetterFilter":
     """Return the filter; selecting everything requires ``--all``."""
     from fluvial.deployment.dead_letters.letters import DeadLetterError
 
-    filtered = bool(topics) or not wanted.everything
+    filtered = bool(topics) or not selection.everything
     if not filtered and not everything:
         raise DeadLetterError(
             "no topic and no filter given", hint="add a topic or a filter, or use --all to select everything"
         )
-    if everything and not wanted.everything:
+    if everything and not selection.everything:
         raise DeadLetterError("--all cannot be combined with a filter", hint="remove one of them")
-    return wanted
+    return selection
 
 
 def _print_plan(plan: "RedriveOutcome", max_attempts: int) -> None:
-    typer.echo(f"{_counted(plan.total, 'open dead letter')}: {plan.handled:,} can be sent again.", err=True)
+    typer.echo(f"{count_of(plan.total, 'open dead letter')}: {plan.handled:,} can be sent again.", err=True)
     if plan.exhausted:
         message = f"skipped: {plan.exhausted:,} failed again after a redrive"
         typer.echo(f"{message}; --max-attempts {max_attempts + 1} sends them once more.", err=True)
@@ -373,13 +373,9 @@ def _print_plan(plan: "RedriveOutcome", max_attempts: int) -> None:
         typer.echo("Correct the cause first, or discard them.", err=True)
 
 
-def _counted(n: int, what: str) -> str:
-    return f"{n:,} {what}" if n == 1 else f"{n:,} {what}s"
-
-
 def _warn_unreadable(log: "DeadLetterLog") -> None:
     if log.unreadable:
-        message = f"{_counted(log.unreadable, 'record')} in the dead-letter topics cannot be decoded"
+        message = f"{count_of(log.unreadable, 'record')} in the dead-letter topics cannot be decoded"
         typer.echo(f"{message}; the first is at {log.first_unreadable}", err=True)
 
 
@@ -389,14 +385,12 @@ def list_as_text(summary: "DeadLetterSummary", repeats: int, *, by_partition: bo
         typer.echo("No dead letters.", err=True)
         return
     groups = sorted(summary.groups.values(), key=lambda g: (g.topic, -g.records))
-    states = [
-        s for s in ("open", "failed again", "redriven", "discarded") if any(_records_in_state(g, s) for g in groups)
-    ]
+    states = [s for s in groups[0].states if any(g.states[s] for g in groups)]
     head = ("TOPIC", "PARTITION" if by_partition else "PARTITIONS", "STAGE", "ERROR", *map(str.upper, states))
     rows = [
         (
             *(g.topic, " ".join(map(str, sorted(g.partitions))), g.stage, g.error_type),
-            *(f"{_records_in_state(g, s):,}" for s in states),
+            *(f"{g.states[s]:,}" for s in states),
             *(_time(g.first)[:19] + "Z", _time(g.last)[:19] + "Z"),
         )
         for g in groups
@@ -504,10 +498,6 @@ def _plain(x: "StoredDeadLetter") -> dict[str, Any]:
         "redriven_times": x.attempts,
         "origin": x.origin,
     }
-
-
-def _records_in_state(group: "DeadLetterGroup", state: Any) -> int:
-    return group.states[state]
 
 
 def _time(ms: int) -> str:

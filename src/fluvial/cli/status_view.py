@@ -6,27 +6,29 @@ import select
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.cli.console import columns
 from fluvial.cli.cost_tables import format_costs
+from fluvial.cli.ledger_table import LedgerRow, format_ledger
 from fluvial.cli.status_summary import UNLIMITED, format_summary
+from fluvial.deployment.monitoring.observations import DeploymentStatus
 from fluvial.deployment.monitoring.problems import format_age
-from fluvial.deployment.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
+from fluvial.deployment.monitoring.server_status import (
+    CassandraStatus,
+    KafkaStatus,
+    NotAnswering,
+    RegistryStatus,
+    Status,
+)
 from fluvial.operations.cluster import ServerStatus
 from fluvial.secret_texts import mask_credentials
 
 if TYPE_CHECKING:
     from fluvial.base.transport.lease_topic import LeaseHolder
-    from fluvial.deployment.monitoring.incomplete import IncompleteView
-    from fluvial.deployment.monitoring.observations import DeploymentStatus
     from fluvial.deployment.monitoring.observer import DeploymentObserver
-    from fluvial.deployment.monitoring.paused_views import PausedView
-    from fluvial.deployment.monitoring.stored_tables import StoredTableStatus
-    from fluvial.deployment.monitoring.view_costs import ViewCost
-    from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 
 _OBSERVED_PARTS = (
     "problems",
@@ -41,29 +43,10 @@ _OBSERVED_PARTS = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class SqlStatus:
-    """The state of tables and views."""
-
-    incomplete_views: "Sequence[IncompleteView]" = ()
-    stored_tables: "Sequence[StoredTableStatus]" = ()
-    freshness: "Sequence[ViewFreshness]" = ()
-    paused_views: "Sequence[PausedView]" = ()
-    view_costs: "Sequence[ViewCost]" = ()
-
-    @classmethod
-    def from_overview(cls, view: "DeploymentStatus") -> "SqlStatus":
-        """Take the status from an observation of the whole deployment."""
-        return cls(view.incomplete_views, view.stored_tables, view.freshness, view.paused_views, view.view_costs)
-
-
-_WITHOUT_SQL = SqlStatus()
-
-
 def status_as_json(
     servers: Sequence[ServerStatus],
     status: Status,
-    overview: "DeploymentStatus",
+    overview: DeploymentStatus,
     running_command: "LeaseHolder | None" = None,
 ) -> str:
     """Format everything as one JSON object; an unavailable server is ``{"reason": …}``."""
@@ -74,42 +57,37 @@ def status_as_json(
     return json.dumps(parts, indent=2, default=str)
 
 
-def status_as_text(
-    servers: Sequence[ServerStatus],
-    status: Status,
-    sql: SqlStatus = _WITHOUT_SQL,
-) -> str:
-    """Format everything as aligned columns."""
+def status_as_text(servers: Sequence[ServerStatus], status: Status, overview: DeploymentStatus) -> str:
+    """Format all servers, topics, groups, tables and views as aligned columns."""
     parts = [_servers(servers)] if servers else []
     parts.append(_describe("Kafka", status.kafka, _kafka))
     parts.append(_describe("Registry", status.registry, _registry))
     parts.append(_describe("Cassandra", status.cassandra, _cassandra))
-    parts += _format_stored_tables(sql.stored_tables)
-    parts += _format_freshness(sql.freshness)
-    parts += _format_view_costs(sql.view_costs)
-    parts += [f"Warning: {view.problem}: {view.reason}." for view in sql.paused_views]
-    parts += [f"Warning: {view.problem}.\n{view.hint}." for view in sql.incomplete_views]
-    return "\n\n".join(parts)
+    return "\n\n".join([*parts, *_format_tables_and_views(overview)])
 
 
-def _format_stored_tables(tables: "Sequence[StoredTableStatus]") -> list[str]:
-    rows = [(table.name, table.topic, f"{table.rows:,}", f"{table.behind:,}") for table in tables]
-    warnings = [f"Warning: {warning}." for table in tables for warning in table.warnings]
-    return [columns(("STORED TABLE", "TOPIC", "ROWS", "BEHIND"), rows), *warnings] if rows else []
+def _format_tables_and_views(view: DeploymentStatus) -> Iterator[str]:
+    if view.stored_tables:
+        rows = [(table.name, table.topic, f"{table.rows:,}", f"{table.behind:,}") for table in view.stored_tables]
+        yield columns(("STORED TABLE", "TOPIC", "ROWS", "BEHIND"), rows)
+    yield from (f"Warning: {warning}." for table in view.stored_tables for warning in table.warnings)
+    if view.freshness:
+        times = [(one.view, _format_time(one.complete_through), one.waiting_for or "") for one in view.freshness]
+        yield columns(("VIEW", "COMPLETE THROUGH", "WAITING FOR"), times)
+    if view.view_costs:
+        yield "\n".join(format_costs("COST OF VIEW", {cost.view: asdict(cost.total) for cost in view.view_costs}))
+    if view.ledger:
+        yield format_ledger(
+            [LedgerRow(one.name, one.topic, one, {"behind": one.behind}, one.adds_up) for one in view.ledger]
+        )
+    if letters := [(one.topic, f"{one.dead_letters:,}") for one in view.aside if one.dead_letters]:
+        yield columns(("TOPIC", "DEAD LETTERS"), letters)
+    yield from (f"Warning: {one.problem}: {one.reason}." for one in view.paused_views)
+    yield from (f"Warning: {one.problem}.\n{one.hint}." for one in view.incomplete_views)
 
 
-def _format_freshness(views: "Sequence[ViewFreshness]") -> list[str]:
-    rows = [(one.view, _format_complete_through(one) or "unknown", one.waiting_for or "") for one in views]
-    return [columns(("VIEW", "COMPLETE THROUGH", "WAITING FOR"), rows)] if rows else []
-
-
-def _format_view_costs(costs: "Sequence[ViewCost]") -> list[str]:
-    totals = {cost.view: asdict(cost.total) for cost in costs}
-    return ["\n".join(format_costs("COST OF VIEW", totals))] if totals else []
-
-
-def _format_complete_through(freshness: "ViewFreshness") -> str | None:
-    return None if freshness.complete_through is None else iso_millis(datetime_from_ms(freshness.complete_through))
+def _format_time(time_ms: int | None) -> str:
+    return "unknown" if time_ms is None else iso_millis(datetime_from_ms(time_ms))
 
 
 def _servers(servers: Sequence[ServerStatus]) -> str:
@@ -131,18 +109,12 @@ def _describe[T](name: str, status: T | NotAnswering, as_text: Callable[[T], str
 
 
 def _kafka(kafka: KafkaStatus) -> str:
-    lines = [f"Kafka: {', '.join(kafka.brokers)}"]
-    if kafka.topics:
-        rows = [(t.name, t.partitions, t.replicas, t.under_replicated or "", f"{t.records:,}") for t in kafka.topics]
-        lines += ["", columns(("TOPIC", "PARTITIONS", "REPLICAS", "UNDER-REPLICATED", "OFFSETS"), rows)]
-    if kafka.groups:
-        lines += [
-            "",
-            columns(
-                ("GROUP", "STATE", "TOPIC", "LAG"), [(g.group, g.state, g.topic, f"{g.lag:,}") for g in kafka.groups]
-            ),
-        ]
-    return "\n".join(lines)
+    parts = [f"Kafka: {', '.join(kafka.brokers)}"]
+    if rows := [(t.name, t.partitions, t.replicas, t.under_replicated or "", f"{t.records:,}") for t in kafka.topics]:
+        parts.append(columns(("TOPIC", "PARTITIONS", "REPLICAS", "UNDER-REPLICATED", "OFFSETS"), rows))
+    if lags := [(group.group, group.state, group.topic, f"{group.lag:,}") for group in kafka.groups]:
+        parts.append(columns(("GROUP", "STATE", "TOPIC", "LAG"), lags))
+    return "\n\n".join(parts)
 
 
 def _registry(registry: RegistryStatus) -> str:
@@ -161,25 +133,25 @@ def _cassandra(cassandra: CassandraStatus) -> str:
 
 
 def watch(
-    look: "DeploymentObserver",
+    observer: "DeploymentObserver",
     every_seconds: float,
     output: str,
-    as_text: "Callable[[DeploymentStatus], str]" = format_summary,
+    as_text: Callable[[DeploymentStatus], str] = format_summary,
 ) -> None:
     """Show the deployment at regular intervals: in place on a terminal, otherwise appended (JSON: one line each)."""
     with contextlib.suppress(KeyboardInterrupt):
         if sys.stdout.isatty() and output == "text":
-            _on_terminal(look, every_seconds, as_text)
+            _on_terminal(observer, every_seconds, as_text)
             return
         while True:
-            view = look.observe()
+            view = observer.observe()
             sys.stdout.write(json.dumps(view.as_dict()) + "\n" if output == "json" else as_text(view) + "\n\n")
             sys.stdout.flush()
             time.sleep(every_seconds)
 
 
 def _on_terminal(
-    look: "DeploymentObserver", every_seconds: float, as_text: "Callable[[DeploymentStatus], str]"
+    observer: "DeploymentObserver", every_seconds: float, as_text: Callable[[DeploymentStatus], str]
 ) -> None:
     from rich.console import Console
     from rich.live import Live
@@ -188,7 +160,7 @@ def _on_terminal(
     with _keys() as pressed, Live(console=Console(), screen=True, auto_refresh=False) as live:
         live.update(Text("loading …"), refresh=True)
         while True:
-            view = look.observe()
+            view = observer.observe()
             style = "bold red" if view.problems else "bold green"
             head, _, rest = as_text(view).partition("\n")
             live.update(
@@ -227,52 +199,22 @@ def _keys() -> Iterator[Callable[[float], str]]:
         termios.tcsetattr(terminal, termios.TCSADRAIN, before)
 
 
-def format_details(view: "DeploymentStatus") -> str:
-    """Format the whole summary, and then topics with rates, lag and the ledger."""
-    servers = "\n".join(f"{s.name:<10} {s.state:<4}  {s.told}" for s in view.servers)
-    return "\n\n".join([format_summary(view, UNLIMITED), servers, *_parts(view)])
-
-
-def _parts(view: "DeploymentStatus") -> Iterator[str]:
-    topics = [t for t in view.topics if t.role in ("external", "events", "rekeyed", "results")]
-    if topics:
-        lacking = any(t.under_replicated for t in topics)
+def format_details(view: DeploymentStatus) -> str:
+    """Format the screen of ``--watch --all``: the whole summary, and then topics with rates, lag, tables and views."""
+    parts = [format_summary(view, UNLIMITED), "\n".join(f"{s.name:<10} {s.state:<4}  {s.told}" for s in view.servers)]
+    if topics := [one for one in view.topics if one.role in ("external", "events", "rekeyed", "results")]:
         rows = [
-            (t.name, t.role, f"{t.records:,}", _rate(t.per_second), *([t.under_replicated or ""] if lacking else []))
-            for t in topics
+            (t.name, t.role, f"{t.records:,}", _format_rate(t.per_second), t.under_replicated or "") for t in topics
         ]
-        heads = ("TOPIC", "ROLE", "OFFSETS", "NEW PER SECOND", *(["UNDER-REPLICATED"] if lacking else []))
-        yield columns(heads, rows)
+        parts.append(columns(("TOPIC", "ROLE", "OFFSETS", "NEW PER SECOND", "UNDER-REPLICATED"), rows))
     if view.groups:
-        rows = [
-            (
-                g.group, g.state, g.members, g.topic, f"{g.lag:,}", format_age(g.lag_seconds), _rate(g.per_second),
-            )
+        lags = [
+            (g.group, g.state, g.members, g.topic, f"{g.lag:,}", format_age(g.lag_seconds), _format_rate(g.per_second))
             for g in view.groups
-        ]  # fmt: skip
-        heads = ("GROUP", "STATE", "MEMBERS", "TOPIC", "LAG", "WAITS FOR", "HANDLED PER SECOND")
-        yield columns(heads, rows)
-    yield from _format_stored_tables(view.stored_tables)
-    yield from _format_freshness(view.freshness)
-    yield from _format_view_costs(view.view_costs)
-    if view.ledger:
-        filtered = any(x.filtered for x in view.ledger)
-        rows = [
-            (
-                x.name, x.topic, f"{x.records:,}", f"{x.marks:,}", f"{x.aggregated:,}", f"{x.duplicates:,}",
-                f"{x.dead_lettered:,}", *([f"{x.filtered:,}"] if filtered else []),
-                f"{x.behind:,}", "yes" if x.adds_up else "NO",
-            )
-            for x in view.ledger
-        ]  # fmt: skip
-        heads = (
-            "NAME", "TOPIC", "RECORDS", "MARKS", "AGGREGATED", "DUPLICATES", "DEAD-LETTERED",
-            *(["FILTERED"] if filtered else []), "BEHIND", "ADDS UP",
-        )  # fmt: skip
-        yield columns(heads, rows)
-    if letters := [(a.topic, f"{a.dead_letters:,}") for a in view.aside if a.dead_letters]:
-        yield columns(("TOPIC", "DEAD LETTERS"), letters)
+        ]
+        parts.append(columns(("GROUP", "STATE", "MEMBERS", "TOPIC", "LAG", "WAITS FOR", "HANDLED PER SECOND"), lags))
+    return "\n\n".join([*parts, *_format_tables_and_views(view)])
 
 
-def _rate(per_second: float | None) -> str:
+def _format_rate(per_second: float | None) -> str:
     return "" if per_second is None else f"{per_second:,.0f}"

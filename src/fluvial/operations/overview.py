@@ -5,17 +5,12 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from fluvial.base.diagnostics.counts import join_names
 from fluvial.base.transport.command_lease import find_running_command
 from fluvial.deployment.monitoring.observations import DeploymentStatus, Problem, ServerView
-from fluvial.deployment.monitoring.problems import assess, join_names
-from fluvial.deployment.monitoring.servers import (
-    ANSWER_TIMEOUT_SECONDS,
-    SERVER_NAMES,
-    TIMEOUT_SECONDS,
-    CassandraStatus,
-    NotAnswering,
-    Status,
-)
+from fluvial.deployment.monitoring.problems import assess
+from fluvial.deployment.monitoring.server_status import CassandraStatus, NotAnswering, Status, describe_nodes
+from fluvial.deployment.monitoring.servers import ANSWER_TIMEOUT_SECONDS, SERVER_NAMES, TIMEOUT_SECONDS
 from fluvial.errors import FluvialError, TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
@@ -58,7 +53,7 @@ def read_running_command(settings: Settings, status: Status) -> "LeaseHolder | N
 
 
 def observe_deployment(settings: Settings, catalog: "Catalog", max_sampled_tables: int) -> DeploymentStatus:
-    """See `DeploymentObserver.observe_once`."""
+    """Connect, return the state of everything but the servers, and disconnect. The state is not assessed yet. Blocking."""
     from fluvial.deployment.monitoring.observer import DeploymentObserver  # loads numba
 
     with closing(DeploymentObserver(settings, catalog, timeout_seconds=TIMEOUT_SECONDS)) as observer:
@@ -68,11 +63,10 @@ def observe_deployment(settings: Settings, catalog: "Catalog", max_sampled_table
 def _describe_servers(status: Status) -> Iterator[ServerView]:
     for name, answer in zip(SERVER_NAMES, (status.kafka, status.registry, status.cassandra), strict=True):
         is_slow = name in status.slow_servers
-        nodes = answer.nodes if isinstance(answer, CassandraStatus) else ()
         if isinstance(answer, NotAnswering):
             yield ServerView(name, False, answer.reason, is_slow)
-        elif down := [node.address for node in nodes if not node.up]:
-            yield ServerView(name, False, f"{len(nodes) - len(down)} of {len(nodes)} nodes up, down: {', '.join(down)}")
+        elif isinstance(answer, CassandraStatus) and not (nodes := describe_nodes(answer.nodes)).ok:
+            yield nodes
         else:
             yield ServerView(
                 name, True, f"its answer took over {ANSWER_TIMEOUT_SECONDS:g} s" if is_slow else "", is_slow

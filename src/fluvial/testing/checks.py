@@ -127,6 +127,6 @@ def new_simulation(
         topics[0],
         sorted(messages, key=lambda message: message.at),
         start_ms=max([*times, milliseconds(until) or 0]),
-        trace=Trace(keep=True),
+        trace=Trace(),
         other_topics=topics[1:],
     )

@@ -9,7 +9,6 @@ tests/contract/test_asyncio_internals.py verifies the private parts of asyncio t
 
 import asyncio
 import contextvars
-import hashlib
 import heapq
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import Any
@@ -20,25 +19,15 @@ NO_PROCESS = contextvars.copy_context()
 
 
 class Trace:
-    """Log lines with their virtual time. If ``keep`` is false, they are only hashed."""
+    """The log of a simulation. Each line begins with its virtual time."""
 
-    def __init__(self, *, keep: bool) -> None:
+    def __init__(self) -> None:
         self.lines: list[str] = []
         self.clock: Callable[[], float] = lambda: 0.0
-        self._keep = keep
-        self._digest = hashlib.blake2b(digest_size=8)
 
     def note(self, text: str) -> None:
         """Add a line."""
-        line = f"{self.clock():9.3f}  {text}"
-        self._digest.update(line.encode())
-        if self._keep:
-            self.lines.append(line)
-
-    @property
-    def digest(self) -> str:
-        """Return the hash of all lines. Equal runs have the same hash."""
-        return self._digest.hexdigest()
+        self.lines.append(f"{self.clock():9.3f}  {text}")
 
 
 class StuckError(Exception):

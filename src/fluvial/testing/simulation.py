@@ -49,7 +49,7 @@ from fluvial.testing.memory import Deployment
 
 KAFKA = KafkaSettings()
 # The simulation has neither copiers nor transactions, and its scenarios decide when snapshots are taken and records deleted.
-OMITTED_TASKS = frozenset({"copiers", "transactions", "snapshots", "trimming", "task-lag"})
+OMITTED_TASKS = frozenset({"copiers", "transactions", "snapshots", "trimming", "task-lag", "sinks", "waits"})
 KEYSPACE = "simulated"
 WORKERS_GROUP, SINKS_GROUP = "workers", "sinks"
 CHECKPOINTS = checkpoint_topic(WORKERS_GROUP)
@@ -225,7 +225,7 @@ class Simulation:
         self.topics = (topic, *other_topics)
         self.plan, self.deployment = plan, deployment
         self.topic, self.messages = topic, messages
-        self.trace = trace or Trace(keep=False)
+        self.trace = trace or Trace()
         self.loop = VirtualLoop(self.trace, max_steps=80_000 + 500 * len(messages))
         self.rng = random.Random(plan.seed + 1)  # noqa: S311 -- repeatable
         self._lap_rng = random.Random(plan.seed + 2)  # noqa: S311 -- repeatable

@@ -4,6 +4,7 @@ import random
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, fields
+from hashlib import blake2b
 from typing import Any
 
 from cassandra import ConsistencyLevel
@@ -131,10 +132,10 @@ def run_seed(seed: int, *, keep_log: bool = False) -> Outcome:
 
 def run_plan(plan: Plan, *, keep_log: bool = False, bug: BugPatch = nullcontext) -> Outcome:
     """Run a plan; ``bug`` is a context manager that patches a bug into the product."""
-    trace = Trace(keep=keep_log)
+    trace = Trace()
     simulation = simulated(plan, trace)
     with bug():
         simulation.run()
-    digest = trace.digest
+    digest = blake2b("".join(trace.lines).encode(), digest_size=8).hexdigest()
     bad_values = {sent.value for sent, drawn in zip(simulation.messages, plan.messages, strict=True) if drawn.is_bad}
-    return Outcome(plan, list(AllChecks(simulation, bad_values).all()), digest, trace.lines)
+    return Outcome(plan, list(AllChecks(simulation, bad_values).all()), digest, trace.lines if keep_log else [])

@@ -77,7 +77,7 @@ class SqlDeployment(SimulatedDeployment):
     """It has a table named orders. ``expired_records`` has what Kafka has deleted, by topic."""
 
     def __init__(self, plan: Plan, catalog: Catalog, start_ms: int, storage_url: str | None = STORAGE_URL) -> None:
-        super().__init__(plan, catalog, "orders", Trace(keep=True), start_ms=start_ms)
+        super().__init__(plan, catalog, "orders", Trace(), start_ms=start_ms)
         self.expired_records = defaultdict[str, list[PlainRecord]](list)
         self.settings = configured(self.settings, storage={"url": storage_url})
         self.store = SimulatedStore(self.loop, self.rng)

@@ -12,10 +12,10 @@ from fluvial.base.formats.avro.schema import load_schema, read_datum
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.deployment.ledger.balance import read_ledger
-from fluvial.operations.audit.plain_reading import read_messages
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.marks import MARK_KEY
+from support.plain_reading import read_messages
 from support.trials.load import Journal
 
 MAX_SHOWN = 5

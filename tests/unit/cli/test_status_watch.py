@@ -26,7 +26,7 @@ from fluvial.deployment.monitoring.observations import (
     TopicView,
 )
 from fluvial.deployment.monitoring.problems import assess
-from fluvial.deployment.monitoring.servers import table_sizes
+from fluvial.deployment.monitoring.server_status import table_sizes
 
 LAG = (PartitionLag(0, 5, 12, 7, 90_061.0),)
 OBSERVED = DeploymentStatus(

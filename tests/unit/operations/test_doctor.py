@@ -11,9 +11,7 @@ import pytest
 from confluent_kafka import KafkaError
 from typer.testing import CliRunner
 
-from fluvial.base.formats.versions import MARK
 from fluvial.base.transport.admin import KafkaRequestError
-from fluvial.base.transport.group_members import MISSING_GROUP, GroupDescription
 from fluvial.base.web.keys import KeyFile
 from fluvial.cli import build_app
 from fluvial.operations import doctor
@@ -37,13 +35,6 @@ def settings(**sections: dict[str, Any]) -> Settings:
 
 def test_default_settings_give_no_warnings() -> None:
     assert [one.level for one in check_settings(Settings())] == ["ok"]
-
-
-def test_hosts_of_old_workers_are_named() -> None:
-    hosts = {"old": "a", "new": "b", "joining": "c"}
-    workers = GroupDescription("stable", hosts, mark_formats={"old": 1, "new": MARK.newest, "joining": None})
-    admin = Mock(describe_group=Mock(side_effect=[workers, MISSING_GROUP]))
-    assert advice(list(check_groups(Settings(), admin)), "warning") == ["workers of an earlier release run on host a"]
 
 
 @pytest.mark.parametrize(
@@ -164,7 +155,7 @@ def test_rejected_cassandra_query_is_a_finding() -> None:
     def ask() -> list[Advice]:
         raise Unauthorized("User reader has no SELECT permission")
 
-    [found] = doctor._check_server("cassandra", ask)
+    [found] = doctor._run_check("cassandra", ask)
     assert (found.level, "no SELECT permission" in found.what) == ("error", True)
 
 

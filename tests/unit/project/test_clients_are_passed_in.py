@@ -69,7 +69,6 @@ SYSTEM_TIME_READERS = (
     "services/api.py",
     "services/lifecycle.py",
     # The references of audits share nothing with the engine.
-    "operations/audit/plain_reading.py",
     "pipelines/oracle/",
     # Caches and meters of the whole process.
     "stream_apps/checkpoints/recent_reads.py",

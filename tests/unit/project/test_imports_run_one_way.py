@@ -12,10 +12,9 @@ import pytest
 from support.sources import list_import_statements
 
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
-# Audits have their own reader on purpose; the other two create topics, users and permissions.
+# Besides the transport, two packages create topics, users and permissions.
 KAFKA_CLIENT_PACKAGES = (
     "base.transport",
-    "operations.audit.plain_reading",
     "deployment.provision",
     "operations.cluster",
 )

@@ -5,26 +5,22 @@ down does not hide the others. A `DeploymentObserver` keeps its connections and 
 rates.
 """
 
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import fields, replace
 from typing import Any
 
+from fluvial.base.cassandra import close, connect, require_answer
 from fluvial.base.diagnostics import metrics
+from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.diagnostics.metrics import MetricFamily
 from fluvial.base.formats.division import remove_division_number
-from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError
-from fluvial.base.transport.commit_notes import CommitNotes, read_notes
-from fluvial.base.transport.group_members import MISSING_GROUP
-from fluvial.base.transport.groups import CommittedOffsets
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.passed_ranges import PassedRanges
-from fluvial.base.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
-from fluvial.deployment.ledger.balance import LedgerLine
+from fluvial.deployment.ledger.balance import LedgerLine, list_ledger_lines
 from fluvial.deployment.ledger.ledger_counts import LedgerCounts
 from fluvial.deployment.monitoring.incomplete import IncompleteView, find_incomplete_views
 from fluvial.deployment.monitoring.inspection import Inspector
+from fluvial.deployment.monitoring.kafka_state import GroupState, KafkaObserver, KafkaState
 from fluvial.deployment.monitoring.observations import (
     DeploymentStatus,
     GroupView,
@@ -40,13 +36,13 @@ from fluvial.deployment.monitoring.paused_inputs import ServiceNotes, find_faili
 from fluvial.deployment.monitoring.paused_views import find_paused_views
 from fluvial.deployment.monitoring.problems import assess
 from fluvial.deployment.monitoring.server_requests import ServerRequests
+from fluvial.deployment.monitoring.server_status import describe_nodes, list_nodes, list_tables, registry_status
 from fluvial.deployment.monitoring.servers import UnreachableError, unreachable
 from fluvial.deployment.monitoring.stored_tables import summarize_table
 from fluvial.deployment.monitoring.view_costs import find_view_costs
 from fluvial.deployment.monitoring.view_health import SETTLE_SECONDS, is_undecided
-from fluvial.errors import TransportError
 from fluvial.serving.freshness import FreshnessObserver
-from fluvial.settings import KafkaSettings, Settings
+from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
@@ -59,106 +55,6 @@ from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 from fluvial.stream_apps.views.routing.positions import router_group
 
 TIMEOUT_SECONDS = 4.0
-# Time limit for reading the ages of unprocessed records.
-AGES_SECONDS = 1.5
-
-
-@dataclass(frozen=True, slots=True)
-class GroupState:
-    """A consumer group. ``state`` is Kafka's name of its state, or ``missing``."""
-
-    state: str
-    members: int
-    committed: Mapping[PartitionId, int]
-    notes: Mapping[PartitionId, CommitNotes] = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True)
-class KafkaState:
-    """Begin and end offsets by topic and partition, and the number of under-replicated partitions by topic."""
-
-    brokers: int
-    begins: Mapping[PartitionId, int]
-    ends: Mapping[PartitionId, int]
-    under_replicated: Mapping[str, int]
-    groups: Mapping[str, GroupState]
-    ages: Mapping[tuple[str, str, int], float]
-
-    def topic(self, name: str) -> list[PartitionId]:
-        """Return the partitions of a topic, in order."""
-        return sorted(p for p in self.ends if p[0] == name)
-
-    def lag(self, group: str, place: PartitionId) -> int:
-        """Return the number of records that the group has not committed."""
-        at = max(self.groups[group].committed.get(place, 0), self.begins[place])
-        return max(self.ends[place] - at, 0)
-
-
-class KafkaObserver:
-    """Queries Kafka repeatedly with the same connections. Must be closed."""
-
-    def __init__(self, kafka: KafkaSettings, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
-        self._timeout_seconds = timeout_seconds
-        self._kafka = kafka
-        self._admin = KafkaAdmin.connect(kafka, timeout_seconds)
-        self._committed: dict[str, CommittedOffsets] = {}
-        self._reader = RecordReader(kafka, ReadOptions("fluvial-look", SMALL_FETCHES, AGES_SECONDS))
-
-    def observe(self, topics: Iterable[str], groups: Mapping[str, Sequence[str]]) -> KafkaState:
-        """Return the state of the topics, and of each group in its own topics.
-
-        Raises:
-            TransportError: Kafka does not answer.
-        """
-        metadata = self._admin.metadata()
-        partitions = {name: metadata.topics[name].partitions for name in topics if name in metadata.topics}
-        places = [(name, partition) for name in partitions for partition in partitions[name]]
-        state = KafkaState(
-            brokers=len(metadata.brokers),
-            begins=self._admin.first_offsets(places),
-            ends=self._admin.end_offsets(places),
-            under_replicated={
-                name: sum(len(p.isrs) < len(p.replicas) for p in partitions[name].values()) for name in partitions
-            },
-            groups={name: self._read_group(name, [p for p in places if p[0] in groups[name]]) for name in groups},
-            ages={},
-        )
-        return replace(state, ages=self._read_ages(state, groups))
-
-    def close(self) -> None:
-        """Close the connections."""
-        for committed in self._committed.values():
-            committed.close()
-        self._committed = {}
-        self._reader.close()
-
-    def _read_group(self, name: str, places: list[PartitionId]) -> GroupState:
-        if name not in self._committed:
-            self._committed[name] = CommittedOffsets(self._kafka, name)
-        commits = self._committed[name].read_commits(places, self._timeout_seconds)
-        committed = {place: offset for place, (offset, _) in commits.items()}
-        notes = {place: read_notes(metadata) for place, (_, metadata) in sorted(commits.items())}
-        try:
-            group = self._admin.describe_group(name)
-        except TransportError as error:
-            if isinstance(error, KafkaRequestError) and error.is_timeout:
-                raise  # its services would be shown as stopped
-            group = MISSING_GROUP
-        return GroupState(group.state, len(group.members), committed, notes)
-
-    def _read_ages(self, state: KafkaState, groups: Mapping[str, Sequence[str]]) -> dict[tuple[str, str, int], float]:
-        """Return the age in seconds of each group's oldest uncommitted records, without those not received in time."""
-        ages: dict[tuple[str, str, int], float] = {}
-        deadline = self._kafka.clients.clock() + AGES_SECONDS
-        for group, topics in groups.items():
-            lags = {place: state.lag(group, place) for place in state.ends if place[0] in topics}
-            offsets = {place: state.ends[place] - lag for place, lag in lags.items() if lag}
-            with suppress(TransportError):
-                for (topic, partition), record in self._reader.read_first(offsets):
-                    ages[group, topic, partition] = max(0.0, self._kafka.clients.wall_clock() - record.timestamp / 1000)
-            if self._kafka.clients.clock() > deadline:
-                break
-        return ages
 
 
 POLL_SECONDS = 0.5
@@ -172,27 +68,16 @@ _OWNED_ROLES = frozenset({"events", "rekeyed", "results", "dead-letter"})
 class DeploymentObserver:
     """Observes a deployment repeatedly. Blocking; not thread-safe."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        catalog: Catalog,
-        *,
-        wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
-        timeout_seconds: float = TIMEOUT_SECONDS,
-    ) -> None:
+    def __init__(self, settings: Settings, catalog: Catalog, *, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
         """Prepare without connecting. ``timeout_seconds`` limits each request for offsets.
 
         Raises:
             PipelineError: the settings name an unknown table or view.
         """
-        # Imported in this thread: confluent_kafka has circular imports, which fail if two threads run them at once.
-        import fluvial.base.transport.registry  # noqa: F401
-
         self._settings = settings
-        self._wall_ms = wall_ms
         self._watch(catalog)
         self._kafka = KafkaObserver(settings.kafka, timeout_seconds)
-        self._kept: dict[StateId, Manifest] = {}
+        self._manifests: dict[StateId, Manifest] = {}
         self._checkpoints_read_at = self._tables_at = float("-inf")
         self._incomplete_views: tuple[IncompleteView, ...] = ()
         self._views_checked_at = float("-inf")
@@ -252,24 +137,26 @@ class DeploymentObserver:
         )
         view = self._latest
         if view is None or servers[0].state == "down":
-            view = DeploymentStatus(self._wall_ms(), ways=self._routes)
+            view = DeploymentStatus(self._settings.clients.now_ms(), ways=self._routes)
         else:
-            view = replace(view, inspection=self._inspector.read_latest(self._catalog, self._kept))
+            view = replace(view, inspection=self._inspector.read_latest(self._catalog, self._manifests))
         return assess(replace(view, servers=servers, tables=self._tables))
 
     def observe_once(self, max_sampled_tables: int) -> DeploymentStatus:
-        """Return the state without that of the servers, not yet assessed. Takes some seconds if a view may be behind.
+        """Return the state without the servers, and not yet assessed. It takes some seconds if a view may be behind.
 
         Raises:
             FluvialError: Kafka does not answer, or refuses a request.
         """
         view = self._view(self._read_kafka())
         deadline = self._settings.clients.clock() + SETTLE_SECONDS
-        view = replace(view, inspection=self._inspector.inspect(self._catalog, self._kept, max_sampled_tables))
+        view = replace(view, inspection=self._inspector.inspect(self._catalog, self._manifests, max_sampled_tables))
         while is_undecided(view):
             is_last = self._settings.clients.clock() >= deadline
             self._settings.clients.sleep(POLL_SECONDS)
-            view = replace(view, at=self._wall_ms(), freshness=tuple(self._freshness_observer.observe()))
+            view = replace(
+                view, at=self._settings.clients.now_ms(), freshness=tuple(self._freshness_observer.observe())
+            )
             if is_last:
                 break
         return view
@@ -280,15 +167,16 @@ class DeploymentObserver:
         self._inspector.close()
         self._kafka.close()
         if self._session is not None:
-            from fluvial.base.cassandra import close
-
             close(self._session)
             self._session = None
 
     def _query_kafka(self) -> ServerView:
         facts = self._read_kafka()
         self._latest = self._view(facts)
-        return _brokers(facts)
+        summary = count_of(len(facts.brokers), "broker")
+        if lacking := sum(topic.under_replicated for topic in self._latest.topics):
+            summary += f", {lacking} partitions under-replicated"
+        return ServerView("kafka", True, summary)
 
     def _read_kafka(self) -> KafkaState:
         facts = self._kafka.observe(self._roles, self._reads)
@@ -309,56 +197,54 @@ class DeploymentObserver:
                 self._checkpoints_reader = CheckpointFollower(
                     self._settings.kafka, self._checkpoints, partitions, places
                 )
-            self._kept = self._checkpoints_reader.poll()
+            self._manifests = self._checkpoints_reader.poll()
             self._checkpoints_read_at = self._settings.clients.clock()
         if self._settings.clients.clock() - self._views_checked_at >= INCOMPLETE_VIEWS_SECONDS:
-            self._incomplete_views = find_incomplete_views(self._settings, self._views, self._kept)
+            self._incomplete_views = find_incomplete_views(self._settings, self._views, self._manifests)
             self._views_checked_at = self._settings.clients.clock()
         return facts
 
     def _query_registry(self) -> ServerView:
-        from fluvial.deployment.monitoring.servers import registry_status
-
-        found = registry_status(self._settings.registry, self._settings.kafka.topic_prefix)
-        return ServerView("registry", True, f"{len(found.subjects)} subjects")
+        registry = registry_status(self._settings.registry, self._settings.kafka.topic_prefix)
+        return ServerView("registry", True, count_of(len(registry.subjects), "subject"))
 
     def _query_cassandra(self) -> ServerView:
-        from fluvial.base.cassandra import connect, require_answer
-        from fluvial.deployment.monitoring.servers import table_sizes
-
         if self._session is None:
             for missing in unreachable(self._settings, ["cassandra"]):
                 raise UnreachableError(missing.reason)
             self._session = connect(self._settings.cassandra, "read")
         require_answer(self._session)
-        hosts = list(self._session.cluster.metadata.all_hosts())
-        down = sorted(str(h.address) for h in hosts if not h.is_up)
         if self._settings.clients.clock() - self._tables_at >= TABLES_SECONDS:
-            sizes = table_sizes(self._session, self._settings.cassandra.keyspace)
-            self._tables = tuple(TableView(*table) for table in sizes.items())
+            self._tables = list_tables(self._session, self._settings.cassandra.keyspace)
             self._tables_at = self._settings.clients.clock()
-        message = f"{len(hosts) - len(down)} of {len(hosts)} nodes up"
-        return ServerView("cassandra", not down, message + (f", down: {', '.join(down)}" if down else ""))
+        return describe_nodes(list_nodes(self._session))
 
     def _view(self, facts: KafkaState) -> DeploymentStatus:
-        now, before = self._settings.clients.clock(), self._before
-        seconds = now - before[0] if before else None
-        at = self._wall_ms()
+        now = self._settings.clients.clock()
+        before_at, before = self._before or (now, facts)
         self._before = (now, facts)
-        rates = Rates(before[1], seconds) if before and seconds else None
-        ends = dict(facts.ends)
+        seconds = now - before_at or None
         running_groups = [group for group in self._group_roles if self._find_members(facts, group).members]
+        tables = (step for plan in self._plans.values() for step in plan.tables)
         return DeploymentStatus(
-            at, seconds, (), self._routes,
-            tuple(self._topic(facts, name, rates) for name in self._roles if facts.topic(name)),
-            tuple(self._groups(facts, rates)), tuple(ledger_by_topic(self._kept, ends)),
-            tuple(side_topic_counts(facts, self._side_topics)), self._tables, self._incomplete_views,
-            tuple(summarize_table(step, self._kept, ends) for plan in self._plans.values() for step in plan.tables),
-            self._freshness, find_paused_views(self._kept),
-            find_view_costs(self._kept, [view.name for view in self._views]),
-            find_paused_inputs(self._catalog, self._list_notes(facts, self._group_roles), self._passed),
-            find_failing_tasks(self._list_notes(facts, running_groups)),
-        )  # fmt: skip
+            self._settings.clients.now_ms(),
+            seconds,
+            ways=self._routes,
+            topics=tuple(self._list_topics(facts, before, seconds)),
+            groups=tuple(self._list_groups(facts, before, seconds)),
+            ledger=tuple(ledger_by_topic(self._manifests, facts.ends)),
+            aside=tuple(
+                SideTopicsView(name, facts.count_offsets(name + DEAD_LETTER_SUFFIX)) for name in self._side_topics
+            ),
+            tables=self._tables,
+            incomplete_views=self._incomplete_views,
+            stored_tables=tuple(summarize_table(step, self._manifests, facts.ends) for step in tables),
+            freshness=self._freshness,
+            paused_views=find_paused_views(self._manifests),
+            view_costs=find_view_costs(self._manifests, [view.name for view in self._views]),
+            paused_inputs=find_paused_inputs(self._catalog, self._list_notes(facts, self._group_roles), self._passed),
+            failing_tasks=find_failing_tasks(self._list_notes(facts, running_groups)),
+        )
 
     def _find_members(self, facts: KafkaState, group: str) -> GroupState:
         """The group of a router only stores offsets. Workers run it."""
@@ -369,60 +255,42 @@ class DeploymentObserver:
             for (topic, _), notes in facts.groups[group].notes.items():
                 yield ServiceNotes(self._group_roles[group], topic, notes)
 
-    def _topic(self, facts: KafkaState, name: str, rates: "Rates | None") -> TopicView:
-        places = facts.topic(name)
-        return TopicView(
-            name,
-            self._roles[name],
-            tuple(facts.ends[p] for p in places),
-            records_of(facts, name),
-            rates.written(facts, name) if rates else None,
-            facts.under_replicated.get(name, 0),
-        )
+    def _list_topics(self, facts: KafkaState, before: KafkaState, seconds: float | None) -> Iterator[TopicView]:
+        for name, role in self._roles.items():
+            if places := facts.topic(name):
+                ends = tuple(facts.ends[place] for place in places)
+                rate = _measure_rate(places, before.ends, facts.ends, seconds)
+                yield TopicView(name, role, ends, facts.count_offsets(name), rate, facts.count_under_replicated(name))
 
-    def _groups(self, facts: KafkaState, rates: "Rates | None") -> "list[GroupView]":
-        found = []
-        for group, role in self._group_roles.items():
-            g = self._find_members(facts, group)
-            for topic in self._reads[group]:
-                parts = tuple(partition_lag(facts, group, place) for place in facts.topic(topic))
-                if not parts:
+    def _list_groups(self, facts: KafkaState, before: KafkaState, seconds: float | None) -> Iterator[GroupView]:
+        for name, role in self._group_roles.items():
+            group = self._find_members(facts, name)
+            committed = facts.groups[name].committed
+            committed_before = before.groups[name].committed if name in before.groups else committed
+            for topic in self._reads[name]:
+                if not (places := facts.topic(topic)):
                     continue
-                unknown = any(p.lag_seconds is None for p in parts)
-                ages = [p.lag_seconds for p in parts if p.lag_seconds is not None]
-                found.append(
-                    GroupView(
-                        group, role, g.state, g.members, topic, sum(p.lag for p in parts),
-                        None if unknown and not any(ages) else max(ages, default=0.0),
-                        rates.handled(facts, group, topic) if rates else None, parts,
-                    )
-                )  # fmt: skip
-        return found
+                parts = []
+                for place in places:
+                    lag = facts.lag(name, place)
+                    age = facts.ages.get((name, *place)) if lag else 0.0
+                    parts.append(PartitionLag(place[1], committed.get(place), facts.ends[place], lag, age))
+                ages = [part.lag_seconds for part in parts]
+                oldest = max(filter(None, ages), default=None if None in ages else 0.0)
+                rate = _measure_rate(places, committed_before, committed, seconds)
+                lag = sum(part.lag for part in parts)
+                yield GroupView(name, role, group.state, group.members, topic, lag, oldest, rate, tuple(parts))
 
 
-def _brokers(facts: KafkaState) -> ServerView:
-    lacking = sum(facts.under_replicated.values())
-    message = f"{facts.brokers} brokers" if facts.brokers != 1 else "1 broker"
-    return ServerView("kafka", True, message + (f", {lacking} partitions under-replicated" if lacking else ""))
-
-
-class Rates:
-    """Rates since the previous observation."""
-
-    def __init__(self, before: KafkaState, seconds: float) -> None:
-        self._before = before
-        self._seconds = seconds
-
-    def written(self, facts: KafkaState, topic: str) -> float:
-        """Return the number of records written to a topic per second."""
-        new = sum(max(0, facts.ends[p] - self._before.ends.get(p, facts.ends[p])) for p in facts.topic(topic))
-        return new / self._seconds
-
-    def handled(self, facts: KafkaState, group: str, topic: str) -> float:
-        """Return the number of records of a topic that a group has committed per second."""
-        now = facts.groups[group].committed
-        before = self._before.groups[group].committed if group in self._before.groups else now
-        return sum(max(0, now[p] - before.get(p, now[p])) for p in facts.topic(topic) if p in now) / self._seconds
+def _measure_rate(
+    places: Iterable[PartitionId],
+    before: Mapping[PartitionId, int],
+    after: Mapping[PartitionId, int],
+    seconds: float | None,
+) -> float | None:
+    """Return by how much some offsets have grown in a second. That is unknown in the first observation."""
+    growth = sum(max(after[place] - before[place], 0) for place in places if place in before and place in after)
+    return growth / seconds if seconds else None
 
 
 def ledger_by_topic(manifests: Mapping[StateId, Manifest], ends: Mapping[tuple[str, int], int]) -> list[LedgerView]:
@@ -431,35 +299,14 @@ def ledger_by_topic(manifests: Mapping[StateId, Manifest], ends: Mapping[tuple[s
     It adds up only if it does for every partition, as differences of partitions could cancel each other.
     """
     lines: dict[tuple[str, str], list[LedgerLine]] = {}
-    for place, manifest in manifests.items():
-        end = ends.get((place.topic, place.partition), 0)
-        for name, counts in manifest.ledger.items():
-            line = LedgerLine.from_checkpoint(place, name, counts, manifest.next_offset, end)
-            lines.setdefault((place.topic, name), []).append(line)
-    return [_summed(topic, name, parts) for (topic, name), parts in sorted(lines.items())]
-
-
-def _summed(topic: str, name: str, parts: list[LedgerLine]) -> LedgerView:
-    counts = {count.name: sum(getattr(line, count.name) for line in parts) for count in fields(LedgerCounts)}
-    behind = sum(max(0, line.end - line.covered) for line in parts)
-    return LedgerView(topic, name, behind, all(line.adds_up for line in parts), **counts)
-
-
-def partition_lag(facts: KafkaState, group: str, place: tuple[str, int]) -> PartitionLag:
-    """Return the progress of a group in a partition."""
-    lag = facts.lag(group, place)
-    age = facts.ages.get((group, *place)) if lag else 0.0
-    return PartitionLag(place[1], facts.groups[group].committed.get(place), facts.ends[place], lag, age)
-
-
-def side_topic_counts(facts: KafkaState, topics: Iterable[str]) -> list[SideTopicsView]:
-    """Return the numbers of dead letters of source topics."""
-    return [SideTopicsView(t, records_of(facts, t + DEAD_LETTER_SUFFIX)) for t in topics]
-
-
-def records_of(facts: KafkaState, topic: str) -> int:
-    """Return the number of offsets in a topic."""
-    return sum(facts.ends[p] - facts.begins[p] for p in facts.topic(topic))
+    for line in list_ledger_lines(manifests, ends):
+        lines.setdefault((line.topic, line.name), []).append(line)
+    ledgers = []
+    for (topic, name), parts in sorted(lines.items()):
+        counts = {count.name: sum(getattr(line, count.name) for line in parts) for count in fields(LedgerCounts)}
+        behind = sum(max(0, line.end - line.covered) for line in parts)
+        ledgers.append(LedgerView(topic, name, behind, all(line.adds_up for line in parts), **counts))
+    return ledgers
 
 
 def status_metrics(view: DeploymentStatus) -> Iterator[MetricFamily]:

@@ -4,10 +4,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
 from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 
 
@@ -37,12 +35,3 @@ def find_paused_views(manifests: Mapping[StateId, Manifest]) -> tuple[PausedView
         PausedView(view, tuple(by_partition), next(iter(by_partition.values())))
         for view, by_partition in sorted(reasons.items())
     )
-
-
-def read_paused_views(settings: Settings) -> tuple[PausedView, ...]:
-    """Return all paused views. Blocking.
-
-    Raises:
-        TransportError, CheckpointError: Kafka does not answer.
-    """
-    return find_paused_views(read_newest_manifests(settings))

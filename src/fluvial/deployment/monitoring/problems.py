@@ -4,14 +4,13 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.diagnostics.counts import count_of, join_names
 from fluvial.base.formats.division import remove_division_number
 from fluvial.deployment.monitoring.observations import DeploymentStatus, Problem, ViewHealth
 from fluvial.deployment.monitoring.servers import SLOW_HINT
 from fluvial.deployment.monitoring.view_health import LATE_SECONDS, judge_views
 from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
 
-MAX_NAMES = 3
 _HIDDEN_ERROR = "`fluvial status` shows the error, as does the API for a key that may read all-tables"
 
 
@@ -163,15 +162,6 @@ def name_topic(status: DeploymentStatus, topic: str) -> str:
         if topic == route.result_topic:
             return route.view
     return "the steps of views" if topic.endswith(".shuffle") else topic
-
-
-def join_names(names: Sequence[str]) -> str:
-    """List the first few of some names, each once."""
-    shown = list(dict.fromkeys(names))
-    if len(shown) > MAX_NAMES + 1:
-        shown[MAX_NAMES:] = [f"{len(shown) - MAX_NAMES} more"]
-    *others, last = shown
-    return f"{', '.join(others)} and {last}" if others else last
 
 
 def format_age(seconds: float | None) -> str:

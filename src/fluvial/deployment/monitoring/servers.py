@@ -1,7 +1,6 @@
-"""The servers: a quick check whether they answer, and the status of Kafka, the registry and Cassandra.
+"""A quick check whether Kafka, the registry and Cassandra answer.
 
-The check runs before clients start, which retry for half a minute and log each attempt. The status of each server is
-queried separately, so that a failure hides no other server.
+It runs before clients start, because these retry for half a minute and log each attempt.
 """
 
 import json
@@ -9,27 +8,22 @@ import logging
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Literal
 from urllib.parse import urlsplit
 from zipfile import BadZipFile, ZipFile
 
 from fluvial.base.cassandra_services import unsupported_service
-from fluvial.base.formats.division import ROUTER_INFIX, is_task_topic
 from fluvial.errors import FluvialError
 from fluvial.secret_texts import mask_credentials
-from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
-
-if TYPE_CHECKING:
-    from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.settings import CassandraSettings, KafkaSettings, Settings
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +74,7 @@ class Unreachable:
 
 
 class _Failure(Exception):
-    """The reason why an attempt failed; ``settings`` are those to check if it is not the address."""
+    """The reason why an attempt failed; ``settings`` names what to check, unless that is the address."""
 
     def __init__(self, reason: str, settings: str = "") -> None:
         super().__init__(reason)
@@ -124,8 +118,9 @@ def next_step(missing: Sequence[Unreachable]) -> str:
     return f"`fluvial up` to start servers on this machine; for others, {check}"
 
 
-def retry_slow(settings: Settings, missing: Sequence[Unreachable]) -> tuple[list[Unreachable], list[Server]]:
-    """Give more time to the servers that have not refused. Return those that are still missing, and the slow ones."""
+def probe_all(settings: Settings) -> tuple[list[Unreachable], list[Server]]:
+    """Return the servers that do not answer, and the servers that only answer when they get more time."""
+    missing = unreachable(settings, SERVER_NAMES)
     silent = [m.server for m in missing if m.is_timeout]
     still_silent = unreachable(settings, silent, TIMEOUT_SECONDS)
     slow = [server for server in silent if all(m.server != server for m in still_silent)]
@@ -328,274 +323,3 @@ def _probe_cassandra(host: str, cassandra: CassandraSettings, seconds: float) ->
         answer = connection.recv(1)
     if not answer or not answer[0] & CASSANDRA_ANSWER:
         raise _Failure(OTHER_SERVER)
-
-
-@dataclass(frozen=True)
-class TopicStatus:
-    """A topic. ``records`` is the number of offsets in its log; including compacted records and transaction markers."""
-
-    name: str
-    partitions: int
-    replicas: int
-    under_replicated: int
-    records: int
-
-
-@dataclass(frozen=True)
-class GroupStatus:
-    """A consumer group and its lag in one topic, in records."""
-
-    group: str
-    state: str
-    topic: str
-    lag: int
-
-
-@dataclass(frozen=True)
-class KafkaStatus:
-    """Available brokers, topics without internal ones, and groups."""
-
-    brokers: tuple[str, ...]
-    topics: tuple[TopicStatus, ...]
-    groups: tuple[GroupStatus, ...]
-
-
-@dataclass(frozen=True)
-class RegistryStatus:
-    """The registry's subjects."""
-
-    url: str
-    subjects: tuple[str, ...]
-
-
-@dataclass(frozen=True)
-class NodeStatus:
-    """A Cassandra node in the driver's view."""
-
-    address: str
-    datacenter: str
-    version: str
-    up: bool
-
-
-@dataclass(frozen=True)
-class TableStatus:
-    """A table, with its size on disk in MiB on the queried node; None if it is empty or the size is not readable."""
-
-    name: str
-    mebibytes: int | None
-
-
-@dataclass(frozen=True)
-class CassandraStatus:
-    """The nodes, and the tables of the keyspace."""
-
-    nodes: tuple[NodeStatus, ...]
-    keyspace: str
-    tables: tuple[TableStatus, ...]
-
-
-@dataclass(frozen=True)
-class NotAnswering:
-    """A server that does not answer, and the reason."""
-
-    reason: str
-
-
-@dataclass(frozen=True)
-class Status:
-    """The status of all three servers."""
-
-    kafka: KafkaStatus | NotAnswering
-    registry: RegistryStatus | NotAnswering
-    cassandra: CassandraStatus | NotAnswering
-    slow_servers: tuple[Server, ...] = ()
-
-    @property
-    def ok(self) -> bool:
-        """Whether all three answer and every node is up."""
-        if (
-            isinstance(self.kafka, NotAnswering)
-            or isinstance(self.registry, NotAnswering)
-            or isinstance(self.cassandra, NotAnswering)
-        ):
-            return False
-        return all(n.up for n in self.cassandra.nodes)
-
-
-def read_status(settings: Settings) -> Status:
-    """Query all three servers in parallel, in detail only if they answer."""
-    failures, slow_servers = retry_slow(settings, unreachable(settings, SERVER_NAMES))
-    missing = {m.server: NotAnswering(f"{m.reason} at {m.address}") for m in failures}
-    if "registry" not in missing:
-        # Imported in this thread: confluent_kafka has circular imports, which fail if two threads run them at once.
-        import fluvial.base.transport.registry  # noqa: F401
-
-    with ThreadPoolExecutor(3) as pool:
-        kafka = pool.submit(_answer, lambda: kafka_status(settings.kafka), missing.get("kafka"))
-        registry = pool.submit(
-            _answer, lambda: registry_status(settings.registry, settings.kafka.topic_prefix), missing.get("registry")
-        )
-        cassandra = pool.submit(_answer, lambda: cassandra_status(settings.cassandra), missing.get("cassandra"))
-        return Status(kafka.result(), registry.result(), cassandra.result(), tuple(slow_servers))
-
-
-def kafka_status(settings: KafkaSettings) -> KafkaStatus:
-    """Query Kafka about the topics with the configured prefix, and the groups that read them.
-
-    Raises:
-        FluvialError: Kafka does not answer.
-    """
-    from fluvial.base.transport.admin import KafkaAdmin
-
-    admin = KafkaAdmin.connect(settings, TIMEOUT_SECONDS)
-    metadata = admin.metadata()
-    names = [name for name in metadata.topics if name.startswith(settings.topic_prefix) and not name.startswith("__")]
-    names += _sources(settings, names)
-    topics = {name: metadata.topics[name] for name in sorted(names) if name in metadata.topics}
-    places = [(name, partition) for name, topic in topics.items() for partition in topic.partitions]
-    begins = admin.first_offsets(places)
-    ends = admin.end_offsets(places)
-    groups = _groups(settings, admin, begins, ends)
-    brokers = tuple(f"{b.host}:{b.port}" for _, b in sorted(metadata.brokers.items()))
-    return KafkaStatus(brokers, tuple(_topic(name, t, begins, ends) for name, t in topics.items()), groups)
-
-
-def _sources(settings: KafkaSettings, topics: Sequence[str]) -> list[str]:
-    """Return the external topics that are copied into some of these, which the prefix does not select."""
-    from fluvial.stream_apps.plan.copy_names import POSITION_SUFFIX
-
-    copies = [name.removesuffix(POSITION_SUFFIX) for name in topics if name.endswith(POSITION_SUFFIX)]
-    if not copies or not settings.topic_prefix:
-        return []
-    import asyncio
-
-    from fluvial.producers.external.positions import read_position
-
-    return [position.source for name in copies if (position := asyncio.run(read_position(settings, name)))]
-
-
-def registry_status(settings: RegistrySettings, topic_prefix: str) -> RegistryStatus:
-    """Query the registry about the subjects of the topics with a prefix.
-
-    Raises:
-        FluvialError: the registry does not answer.
-    """
-    from fluvial.base.formats.avro.schema import RegistryUnavailableError
-    from fluvial.base.transport.registry import open_registry
-
-    try:
-        with open_registry(settings, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
-            subjects = [subject for subject in registry.subjects() if subject.startswith(topic_prefix)]
-    except RegistryUnavailableError as e:
-        raise FluvialError(e.message) from None
-    return RegistryStatus(settings.url, tuple(subjects))
-
-
-def cassandra_status(settings: CassandraSettings) -> CassandraStatus:
-    """Query Cassandra.
-
-    Raises:
-        FluvialError: Cassandra does not answer.
-    """
-    from fluvial.base.cassandra import connected
-
-    with connected(settings, "read") as session:
-        hosts = sorted(session.cluster.metadata.all_hosts(), key=lambda h: str(h.address))
-        nodes = tuple(NodeStatus(h.address, h.datacenter, str(h.release_version), bool(h.is_up)) for h in hosts)
-        sizes = table_sizes(session, settings.keyspace)
-        return CassandraStatus(nodes, settings.keyspace, tuple(TableStatus(*table) for table in sizes.items()))
-
-
-def table_sizes(session: Any, keyspace: str) -> dict[str, int | None]:
-    """Return the tables of a keyspace with their sizes in MiB on the queried node.
-
-    The size is None if a table is empty, if the session's role cannot read system views, or if the server has none.
-
-    Raises:
-        FluvialError: Cassandra does not answer.
-    """
-    from cassandra import InvalidRequest, Unauthorized
-
-    from fluvial.base.cassandra import DRIVER_ERRORS
-
-    try:
-        names = session.execute("SELECT table_name FROM system_schema.tables WHERE keyspace_name = %s", [keyspace])
-        found: dict[str, int | None] = {row.table_name: None for row in names}
-        with suppress(InvalidRequest, Unauthorized):
-            # Cassandra 4 cannot select a keyspace.
-            sizes = session.execute("SELECT keyspace_name, table_name, mebibytes FROM system_views.disk_usage")
-            found |= {
-                row.table_name: row.mebibytes
-                for row in sizes
-                if row.keyspace_name == keyspace and row.table_name in found
-            }
-        return found
-    except (*DRIVER_ERRORS, OSError) as e:
-        raise FluvialError(f"Cassandra does not answer: {e}") from None
-
-
-def _answer[T](read: Callable[[], T], failure: NotAnswering | None) -> T | NotAnswering:
-    if failure is not None:
-        return failure
-    try:
-        return read()
-    except FluvialError as e:
-        return NotAnswering(e.message)
-
-
-def _topic(name: str, topic: Any, begins: dict[Any, int], ends: dict[Any, int]) -> TopicStatus:
-    partitions = topic.partitions.values()
-    return TopicStatus(
-        name,
-        partitions=len(partitions),
-        replicas=max((len(p.replicas) for p in partitions), default=0),
-        under_replicated=sum(len(p.isrs) < len(p.replicas) for p in partitions),
-        records=sum(ends[name, p.id] - begins[name, p.id] for p in partitions),
-    )
-
-
-def _groups(
-    settings: KafkaSettings, admin: "KafkaAdmin", begins: dict[Any, int], ends: dict[Any, int]
-) -> tuple[GroupStatus, ...]:
-    from fluvial.base.transport.admin import KafkaRequestError
-    from fluvial.base.transport.groups import CommittedOffsets
-
-    listing = admin.list_groups()
-    if listing.problems:
-        log.warning("some consumer groups may be missing: %s", listing.problems[0])
-    statuses = []
-    for group, state in sorted(listing.states.items()):
-        workers, _, task_topic = group.partition(ROUTER_INFIX)
-        is_router = is_task_topic(task_topic)
-        if is_router and (task_topic, 0) not in ends:
-            continue  # a resize has replaced it
-        shown_state = listing.states.get(workers, state) if is_router else state
-        try:
-            with closing(CommittedOffsets(settings, group)) as committed:
-                offsets = committed.read(ends, TIMEOUT_SECONDS)
-                if any(other.startswith(group + ROUTER_INFIX) for other in listing.states):
-                    offsets = _drop_former_tasks(committed.read_commits(offsets, TIMEOUT_SECONDS))
-        except KafkaRequestError as error:
-            if error.is_timeout:  # each further group could take as long
-                raise
-            log.warning("%s", error.message)
-            continue
-        lags = Counter[str]()
-        for place, offset in offsets.items():
-            lags[place[0]] += max(0, ends[place] - max(offset, begins[place]))
-        statuses += [GroupStatus(group, shown_state, topic, lag) for topic, lag in sorted(lags.items())]
-    return tuple(statuses)
-
-
-def _drop_former_tasks(commits: Mapping[tuple[str, int], tuple[int, str]]) -> dict[tuple[str, int], int]:
-    """Kafka keeps the offsets of division 0. They would show a growing lag in topics that only routers read now."""
-    from fluvial.base.transport.groups import split_revision
-    from fluvial.stream_apps.views.freshness.positions import decode_table_digest
-
-    has_tasks = any(is_task_topic(topic) for topic, _ in commits)
-    return {
-        place: offset
-        for place, (offset, metadata) in commits.items()
-        if not has_tasks or is_task_topic(place[0]) or not decode_table_digest(split_revision(metadata)[0])
-    }

@@ -8,13 +8,12 @@ from typing import Any
 
 from fluvial.base.formats.avro.change_fields import describe_doubt
 from fluvial.base.formats.division import Division
-from fluvial.base.transport.admin import KafkaAdmin, partition_counts, partitions_of
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
-from fluvial.stream_apps.checkpoints.reading import CheckpointFollower, read_all_checkpoints
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, select_newest
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 
@@ -34,24 +33,6 @@ class StoredTableStatus:
     rows: int
     behind: int
     warnings: tuple[str, ...] = ()
-
-
-def summarize_tables(settings: Settings, catalog: Catalog) -> list[StoredTableStatus]:
-    """Return the status of all tables that the workers store. Blocking.
-
-    Raises:
-        ProvisioningError, TransportError, CheckpointError: Kafka does not answer, or a topic is missing.
-    """
-    tables = catalog.with_division(read_deployment(settings).division).select_tables(settings.worker.pipelines)
-    kafka = settings.kafka
-    checkpoints = kafka.topic(checkpoint_topic(settings.worker.group))
-    topics = sorted({topic for table in tables for topic in (table.topic, table.task_topic)})
-    counts = partition_counts(kafka, {checkpoints, *topics})
-    partitions = partitions_of({topic: counts[topic] for topic in topics})
-    places = [StateId(topic, partition, settings.worker.generation) for topic, partition in partitions]
-    manifests = CheckpointFollower(kafka, checkpoints, counts[checkpoints], places).poll()
-    ends = KafkaAdmin.connect(kafka).end_offsets(partitions)
-    return [summarize_table(TableStep(table), manifests, ends) for table in tables]
 
 
 def summarize_table(
@@ -85,7 +66,7 @@ def _find_stored_offsets(division: Division, components: Mapping[int, Mapping[st
 
 def read_left_out_tables(settings: Settings, catalog: Catalog) -> list[str]:
     """Return the tables that have a checkpoint, but are neither declared nor dropped. Blocking."""
-    manifests = (newest.manifest for stored in read_all_checkpoints(settings) for newest in stored.complete()[:1])
+    manifests = select_newest(read_all_checkpoints(settings)).values()
     steps = {name for manifest in manifests for name in manifest.values.get("components", ())}
     steps -= {name for name, rebuild in read_deployment(settings).rebuilds.items() if rebuild.status == "removed"}
     tables = {name.removeprefix(TABLE_PREFIX) for name in steps if name.startswith(TABLE_PREFIX)}

@@ -34,6 +34,7 @@ from fluvial.stream_apps.plan.copy_names import copier_id, letter_topic, positio
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
+from fluvial.stream_apps.views.freshness.waits import name_wait_group
 
 Resource = Literal["topic", "group", "transactional-id"]
 # Read and Write imply Describe.
@@ -41,7 +42,7 @@ Operation = Literal["Read", "Write", "Create", "Delete", "Describe", "DescribeCo
 
 TIMEOUT_SECONDS = 30.0
 # Consumers that read fixed partitions use these names. They join no group, but librdkafka looks up its coordinator.
-READER_GROUPS = {"topics": "fluvial-reader", "monitoring": "fluvial-look", "audit": "oracle"}
+READER_GROUPS = {"topics": "fluvial-reader", "monitoring": "fluvial-look"}
 DEAD_LETTERS_TRANSACTION = "fluvial-dead-letters"
 POSTS = "social.posts"
 FEED_TOPICS = ("fluvial.feeds.cursors", "social.deletions")
@@ -96,6 +97,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         _list_lease_acls(settings),
         _list_division_acls(settings, catalog) if catalog.tables else {},
         _list_fingerprint_acls(settings, catalog),
+        _list_lag_acls(settings) if catalog.tables else {},
     )
     return tuple(
         replace(one, acls=(*one.acls, *(acl for acls in further_acls for acl in acls.get(one.service, ()))))
@@ -127,6 +129,14 @@ def _list_fingerprint_acls(settings: Settings, catalog: Catalog) -> dict[str, tu
     if any(topic.name in private_topics for topic in catalog.external_topics(settings.worker.pipelines)):
         recorders += ["copier", "dead-letters", "init"]
     return dict.fromkeys(recorders, recording) | {"erase": reading}
+
+
+def _list_lag_acls(settings: Settings) -> dict[str, tuple[Acl, ...]]:
+    """Return what services need to announce their waits, and workers to see these and the progress of the sinks."""
+    waits = name_wait_group(settings.worker.group)
+    announcing = (_groups([waits], "Read"),)
+    watching = (_groups([waits, settings.sink.group], "Describe"),)
+    return dict.fromkeys(("api", "audit", "erase", "status"), announcing) | {"worker": watching}
 
 
 def _list_lease_acls(settings: Settings) -> dict[str, tuple[Acl, ...]]:

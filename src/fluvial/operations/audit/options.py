@@ -4,23 +4,16 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
-class WindowStarts:
-    """The windows to check: those that start at ``begin`` or later, and before ``end`` (epoch ms; None: no limit)."""
-
-    begin: int | None = None
-    end: int | None = None
-
-    def __contains__(self, start: int) -> bool:
-        return (self.begin is None or self.begin <= start) and (self.end is None or start < self.end)
-
-
-@dataclass(frozen=True, slots=True)
 class AuditSelection:
-    """The rows to audit: of all keys or of ``sample`` keys chosen by ``seed``, with windows in ``span``."""
+    """The rows to audit. They belong to ``sample`` keys that ``seed`` chooses, and have a time in a range of epoch ms.
+
+    None means all keys, or no bound.
+    """
 
     sample: int | None = None
     seed: int = 0
-    span: WindowStarts = field(default_factory=WindowStarts)
+    begin_ms: int | None = None
+    end_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

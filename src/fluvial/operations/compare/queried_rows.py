@@ -5,10 +5,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from fluvial.base.diagnostics.progress import ProgressMeter, ProgressUpdate, ReportProgress
+from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
 from fluvial.base.formats.quoting import quote_name
 from fluvial.base.results.layout import carrier_type
 from fluvial.operations.audit.views.reference import ViewReference
+from fluvial.operations.audit.views.stored_input import scan_table
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog
@@ -51,7 +52,7 @@ class QueriedRows:
         reference = ViewReference(self._connection, tables.values(), declared.values())
         reference.set_clock(now_ms)
         for name, table in tables.items():
-            reference.replace_rows(table, self._scan(name, partitions[name]))
+            reference.replace_rows(table, scan_table(name, partitions[name], self._report))
         with watch_memory():
             for view in self._views:
                 self._report(ProgressUpdate(view.name, "computing its new rows"))
@@ -63,11 +64,3 @@ class QueriedRows:
         columns = ", ".join(f"{name}::{sql_type} AS {name}" for name, sql_type in names.items())
         result = self._connection.sql(f"FROM {quote_name(view.name)} SELECT {columns}")
         return (pa.Table.from_batches([batch]) for batch in result.to_arrow_reader(ROWS_PER_PART))
-
-    def _scan(self, name: str, partitions: Sequence[StoredTable]) -> Iterator[pa.Table]:
-        total = sum(partition.store.count_rows() for partition in partitions)
-        meter = ProgressMeter(self._report, f"table {name}", "rows", total)
-        for rows in (rows for partition in partitions for rows in partition.scan()):
-            yield rows
-            meter.add(len(rows))
-        meter.finish()

@@ -1,9 +1,10 @@
-"""A finding of `fluvial doctor`, and those that several servers have in common."""
+"""A finding of `fluvial doctor`, and the checks that several servers have in common."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from fluvial.base.diagnostics.counts import name_all
 from fluvial.deployment.provision import Finding, SettingDifference
 
 # Clocks do not affect results, except for events rejected as too far ahead, retention, and displayed times.
@@ -45,20 +46,13 @@ def convert_findings(area: str, findings: list[Finding]) -> Iterator[Advice]:
         for d in f.differences:
             declared = d.declared if len(d.declared) <= MAX_LISTED_LENGTH else "differently"
             grouped.setdefault((f.kind, d.setting, d.found, declared), []).append((f.name, d))
-    for (kind, setting, found, declared), members in grouped.items():
+    for (kind, setting, actual, declared), members in grouped.items():
         yield Advice(
             "error" if kind in ("table", "keyspace") else "warning", area,
-            f"{list_names(kind, [name for name, _ in members])}: "
-            + (found if (setting, found) == (kind, MISSING) else f"{setting} is {found}, declared {declared}"),
+            f"{name_all(kind, [name for name, _ in members])}: "
+            + (actual if (setting, actual) == (kind, MISSING) else f"{setting} is {actual}, declared {declared}"),
             "fluvial is tested with the declared values", members[0][1].hint,
         )  # fmt: skip
     good = sum(not f.differences for f in findings)
     if good:
         yield Advice("ok", area, f"{good} of {len(findings)} as declared")
-
-
-def list_names(kind: str, names: list[str]) -> str:
-    """Return the first names and the number of others: ``topics a, b, c and 5 more``."""
-    shown = ", ".join(names[:3])
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return f"{kind}{'s' if len(names) > 1 else ''} {shown}{more}"

@@ -1,14 +1,19 @@
 """Examine the nodes, the keyspace and its tables."""
 
 from collections.abc import Iterator
+from dataclasses import replace
+from itertools import accumulate
 from typing import Any
+
+from cassandra import ReadFailure
 
 from fluvial.base.cassandra import connected
 from fluvial.base.cassandra.future_timestamps import require_writable_generation
-from fluvial.base.query import describe_tables
+from fluvial.base.query import QueryTable, describe_tables
+from fluvial.base.query.key_ranges import KeyRange
+from fluvial.base.query.table_reader import ABORTED_READS, PAGE_ROWS, CqlSelect, KeyRangeReader
 from fluvial.base.query.tables import TOMBSTONES_HINT
-from fluvial.deployment.monitoring.readability import find_read_failure
-from fluvial.deployment.monitoring.servers import table_sizes
+from fluvial.deployment.monitoring.server_status import describe_nodes, list_nodes, table_sizes
 from fluvial.deployment.provision.replication import count_nodes, read_replication
 from fluvial.deployment.provision.tables import TableDefinitions, ensure_keyspace, verify_table
 from fluvial.operations.doctor.advice import Advice, check_skew, convert_findings
@@ -16,15 +21,17 @@ from fluvial.operations.doctor.configuration import loopback
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 
+# Reading all of a large table would take hours.
+SAMPLED_ROWS = 4 * PAGE_ROWS
+
 
 def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return findings about the nodes, the keyspace and its tables. Blocking."""
     require_writable_generation(settings.cassandra, settings.worker.generation, "worker.generation")
     with connected(settings.cassandra, "read") as session:
-        hosts = list(session.cluster.metadata.all_hosts())
-        down = sorted(str(h.address) for h in hosts if not h.is_up)
-        releases = sorted({str(h.release_version) for h in hosts})
-        if down:
+        known_nodes = list_nodes(session)
+        releases = sorted({node.version for node in known_nodes})
+        if down := [node.address for node in known_nodes if not node.up]:
             yield Advice(
                 "error", "cassandra", f"down: {', '.join(down)}", "rows have fewer replicas than configured",
                 "start them; if they were down for more than three hours, run `nodetool repair`",
@@ -34,9 +41,7 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
                 "warning", "cassandra", f"nodes of releases {' and '.join(releases)}",
                 "schemas must not change in a mixed cluster", "finish the upgrade",
             )  # fmt: skip
-        yield Advice(
-            "ok", "cassandra", f"{len(hosts) - len(down)} of {len(hosts)} nodes up, release {', '.join(releases)}"
-        )
+        yield Advice("ok", "cassandra", f"{describe_nodes(known_nodes).told}, release {', '.join(releases)}")
         before = settings.clients.wall_clock()
         now_ms = session.execute("SELECT toUnixTimestamp(now()) AS now FROM system.local").one().now
         after = settings.clients.wall_clock()
@@ -69,20 +74,31 @@ def check_cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
         comparisons = [ensure_keyspace(session, settings.cassandra)]
         comparisons += [verify_table(tables, spec) for spec in specs]
         yield from convert_findings("tables", comparisons)
-        yield from check_readability(session, settings, catalog)
+        for table in describe_tables(session, keyspace):
+            if table.name in catalog.results:
+                yield from check_readability(session, table)
 
 
-def check_readability(session: Any, settings: Settings, catalog: Catalog) -> Iterator[Advice]:
-    """Return the declared tables of which Cassandra refuses to read a sample. Blocking."""
-    names = {view.name for view in catalog.views}
-    for table in describe_tables(session, settings.cassandra.keyspace):
-        failure = find_read_failure(session, table) if table.name in names else None
-        if failure and failure.is_recoverable:
+def check_readability(session: Any, table: QueryTable) -> Iterator[Advice]:
+    """Return a finding if Cassandra refuses to read the first `SAMPLED_ROWS` of a table. Blocking."""
+    selection = CqlSelect(table, table.with_primary_key(), limit=SAMPLED_ROWS)
+    try:
+        _read_sample(session, replace(selection, recovers=False))
+    except ABORTED_READS:
+        try:
+            _read_sample(session, selection)
+        except ReadFailure as error:
+            problem = f"Cassandra table {table.name} cannot be read: {error}"
+            yield Advice("error", "tables", problem, "queries and rebuilds of it fail", TOMBSTONES_HINT)
+        else:
             consequence = "fluvial reads it in smaller ranges, which is slower; other CQL clients must do the same"
             yield Advice("warning", "tables", f"a plain CQL scan of {table.name} fails", consequence, TOMBSTONES_HINT)
-        elif failure:
-            problem = f"Cassandra table {table.name} cannot be read: {failure.error}"
-            yield Advice("error", "tables", problem, "queries and rebuilds of it fail", TOMBSTONES_HINT)
+
+
+def _read_sample(session: Any, selection: CqlSelect) -> None:
+    for rows in accumulate(page.rows for page in KeyRangeReader(session, selection).read(KeyRange())):
+        if rows >= SAMPLED_ROWS:
+            return
 
 
 def replicas_for(level: str, replication: int) -> int:

@@ -10,8 +10,12 @@ from fluvial.settings import Settings
 
 def check_settings(settings: Settings) -> list[Advice]:
     """Return contradictory or risky settings, without contacting any server."""
-    found = [*_check_kafka_settings(settings), *_check_cassandra_settings(settings), *_check_service_settings(settings)]
-    return found or [Advice("ok", "settings", "no contradictions")]
+    findings = [
+        *_check_kafka_settings(settings),
+        *_check_cassandra_settings(settings),
+        *_check_service_settings(settings),
+    ]
+    return findings or [Advice("ok", "settings", "no contradictions")]
 
 
 def loopback(addresses: str) -> bool:

@@ -1,26 +1,26 @@
-"""Examine the brokers, topics, permissions and consumer groups."""
+"""Examine the brokers, topics, permissions and consumer groups, and the schema registry."""
 
 from collections.abc import Iterator, Mapping
+from email.utils import parsedate_to_datetime
 
-from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.diagnostics.counts import count_of, name_all
 from fluvial.base.formats.division import MAX_TASKS_PER_WORKER, Division
-from fluvial.base.formats.versions import MARK
 from fluvial.base.transport.admin import RIGHTS_HINT, KafkaAdmin, KafkaRequestError, partitions_of
 from fluvial.base.transport.deployment import APPLY_HINT
-from fluvial.base.transport.group_members import MISSING_GROUP, GroupDescription
-from fluvial.deployment.monitoring.servers import (
-    TIMEOUT_SECONDS,
-)
+from fluvial.base.transport.group_members import MISSING_GROUP
+from fluvial.deployment.monitoring.server_status import registry_status
+from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS
 from fluvial.deployment.provision.replication import list_brokers
 from fluvial.deployment.provision.topics import ensure_topics, topic_specs
 from fluvial.operations.doctor.advice import (
     SKEW_ERROR_SECONDS,
     SKEW_SECONDS,
     Advice,
+    check_skew,
     convert_findings,
-    list_names,
 )
 from fluvial.operations.doctor.configuration import loopback
+from fluvial.secret_texts import mask_credentials
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
@@ -69,7 +69,7 @@ def check_permissions(settings: Settings, catalog: Catalog, admin: KafkaAdmin) -
     # `fluvial init` derives the permissions for all divisions from the first.
     undivided = catalog.with_division(Division())
     for principal, missing in find_missing_permissions(settings, undivided, acls).items():
-        what = f"{principal} lacks the {list_names('permission', missing)}"
+        what = f"{principal} lacks the {name_all('permission', missing)}"
         remedy = "run `fluvial init --rights create`, or grant what `--rights show` lists"
         yield Advice("warning", "rights", what, "its service can fail, now or after a resize", remedy)
 
@@ -113,33 +113,15 @@ def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
                 )  # fmt: skip
                 continue
             description = MISSING_GROUP
-        yield from _check_mark_formats(role, description)
         state = description.state
         members = len(description.members)
         if state == "stable":
-            yield Advice("ok", "groups", f"{group}: {members} {role}{'s' if members > 1 else ''}, stable")
+            yield Advice("ok", "groups", f"{group}: {count_of(members, role)}, stable")
         elif state not in ("missing", "empty"):
             yield Advice(
                 "warning", "groups", f"{group} is {state.replace('_', ' ')}", "records wait during a rebalance",
                 "check again in a minute; if it continues, a member restarts repeatedly: see its log",
             )  # fmt: skip
-
-
-def _check_mark_formats(role: str, group: GroupDescription) -> Iterator[Advice]:
-    """Members do not name their release, but the newest format of marks that they read."""
-    hosts = {
-        group.members[member]
-        for member, mark_format in group.mark_formats.items()
-        if mark_format is not None and mark_format < MARK.newest
-    }
-    if hosts:
-        yield Advice(
-            "warning",
-            "versions",
-            f"{role}s of an earlier release run on {list_names('host', sorted(hosts))}",
-            "they cannot read all that this release writes",
-            "replace them as docs/upgrading.md describes",
-        )
 
 
 def _check_timestamps(settings: Settings, admin: KafkaAdmin, topics: list[str]) -> Iterator[Advice]:
@@ -153,3 +135,22 @@ def _check_timestamps(settings: Settings, admin: KafkaAdmin, topics: list[str]) 
             f"the log has records with timestamps {ahead:.1f} s in the future",
             "retention and lag are based on these timestamps", "run an NTP client on every broker and on this machine",
         )  # fmt: skip
+
+
+def check_registry(settings: Settings) -> Iterator[Advice]:
+    """Return findings about the answer of the registry, and about its clock. Blocking."""
+    import httpx
+
+    subjects = count_of(len(registry_status(settings.registry, "").subjects), "subject")
+    yield Advice("ok", "registry", f"{subjects} at {mask_credentials(settings.registry.url)}")
+    try:
+        before = settings.clients.wall_clock()
+        date = httpx.get(settings.registry.url, timeout=TIMEOUT_SECONDS).headers.get("date")
+        after = settings.clients.wall_clock()
+    except httpx.HTTPError:
+        return
+    if date:
+        # The header has a resolution of one second, so the server's time is up to one second later.
+        server_time = parsedate_to_datetime(date).timestamp()
+        off = server_time - after if server_time > after else min(0.0, server_time + 1.0 - before)
+        yield check_skew("registry", off)

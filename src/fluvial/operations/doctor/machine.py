@@ -8,9 +8,7 @@ from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
 
 from fluvial.base.web.keys import KeyFile
-from fluvial.operations.doctor.advice import (
-    Advice,
-)
+from fluvial.operations.doctor.advice import Advice
 from fluvial.settings import Settings
 
 # How long before their expiry API keys are reported.
@@ -23,22 +21,22 @@ _PINNED = re.compile(r"^([A-Za-z0-9._-]+)(?:\[[^\]]*\])?==([0-9.]+)")
 
 def check_packages(declared: Iterable[str] | None = None) -> list[Advice]:
     """Return the pinned packages whose installed version is not the tested one."""
-    found = []
+    findings = []
     for line in requires("fluvial") or [] if declared is None else declared:
         pinned = _PINNED.match(line)
         if pinned is None or "extra ==" in line:
             continue
-        name, wanted = pinned.groups()
+        name, pinned_version = pinned.groups()
         try:
             installed = version(name)
         except PackageNotFoundError:
             installed = "missing"
-        if installed != wanted:
-            found.append(
-                Advice("error", "versions", f"{name} is {installed}, tested with {wanted}",
-                       "fluvial uses its private API, which may differ", f"pip install {name}=={wanted}")
+        if installed != pinned_version:
+            findings.append(
+                Advice("error", "versions", f"{name} is {installed}, tested with {pinned_version}",
+                       "fluvial uses its private API, which may differ", f"pip install {name}=={pinned_version}")
             )  # fmt: skip
-    return found or [Advice("ok", "versions", f"fluvial {version('fluvial')}, pinned packages as tested")]
+    return findings or [Advice("ok", "versions", f"fluvial {version('fluvial')}, pinned packages as tested")]
 
 
 def check_disk(directory: Path) -> Iterator[Advice]:

@@ -2,17 +2,19 @@
 
 from collections.abc import Iterator
 
+from fluvial.base.archive.locations import file_client_at
+from fluvial.base.archive.profiles import list_profiles
 from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.deployment.monitoring.servers import (
-    TIMEOUT_SECONDS,
-)
+from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS
 from fluvial.deployment.snapshots.records import read_last_backup
 from fluvial.errors import FluvialError
 from fluvial.operations.doctor.advice import Advice
 from fluvial.operations.doctor.kafka import count_workers
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
 from fluvial.stream_apps.checkpoints.storage import LOST_HINT
+from fluvial.stream_apps.declare.digest_suffixes import SUFFIX, remove_suffixes
 from fluvial.stream_apps.plan.graph import Catalog
 
 
@@ -34,17 +36,26 @@ def check_saved_rows(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 def check_functions(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return the views whose checkpoints would not show every edit of their Python code. Blocking."""
-    from fluvial.deployment.monitoring.untracked_definitions import find_untracked_definitions, read_current_manifests
-
-    if names := find_untracked_definitions(catalog, read_current_manifests(settings)):
+    if names := find_untracked_definitions(settings, catalog):
         yield Advice(
             "warning",
             "functions",
             f"the checkpoints of {', '.join(names)} do not cover the classes and objects that functions use",
-            "releases up to 0.4 missed edits of these, so rows may be those of former code",
+            "releases up to 0.4 missed edits of these, so rows may come from older code",
             "edit nothing until workers of this release have run. If you made such an edit before, "
             "then raise the function's `version`, or rebuild the view",
         )
+
+
+def find_untracked_definitions(settings: Settings, catalog: Catalog) -> list[str]:
+    """Return the views whose stored digests have no suffix, which would cover the classes and objects that functions use."""
+    digests = ((view.name, version.digest) for view in catalog.views for version in view.deployable_plans)
+    short_digests = [(name, remove_suffixes(digest)) for name, digest in digests if SUFFIX.search(digest)]
+    if not short_digests:
+        return []
+    manifests = (manifest for place, manifest in read_newest_manifests(settings).items() if not place.is_seed)
+    stored = {one["fingerprint"] for manifest in manifests for one in manifest.values.get("components", {}).values()}
+    return sorted({name for name, digest in short_digests if digest in stored})
 
 
 def check_storage(settings: Settings) -> Iterator[Advice]:
@@ -77,13 +88,13 @@ def check_storage(settings: Settings) -> Iterator[Advice]:
     yield from check_cache(settings, sum(file.stored_bytes for file in files.values()), workers)
     yield _check_backup(settings)
     if moving := sum(not storage.owns(name) for name in files):
-        what = f"{count_of(moving, 'file')} still in Kafka, or in the folder of a former checkpoint topic"
+        what = f"{count_of(moving, 'file')} still in Kafka, or in the folder of a replaced checkpoint topic"
         yield Advice("note", "storage", what, "their tables cannot be backed up", "let workers run: they move them")
     for other in storage.list_other_deployments():
         yield Advice(
             "note",
             "storage",
-            f"{other} is of another cluster, or of a former checkpoint topic",
+            f"{other} is of another cluster, or of a replaced checkpoint topic",
             "erasures don't reach it",
             "in the latter case, delete it once `fluvial storage backup` has copied all tables",
         )
@@ -114,3 +125,16 @@ def _check_backup(settings: Settings) -> Advice:
     if 0 <= settings.kafka.retention_hours < hours:
         return Advice("warning", "backup", what, "Kafka deletes records that it lacks", remedy)
     return Advice("ok", "backup", what)
+
+
+def check_profiles() -> Iterator[Advice]:
+    """Return whether the URL of each profile can be listed. It writes nothing, since deletions may be forbidden. Blocking."""
+    for profile in list_profiles():
+        try:
+            file_client_at(profile.url).folders("")
+        except OSError as error:
+            problem = f"cannot list {profile.url}: {error}"
+            remedy = f"check the variables {profile.name_variable('…')}"
+            yield Advice("error", "storage", problem, "backups, archives or tables there cannot be used", remedy)
+        else:
+            yield Advice("ok", "storage", f"{profile.url} answers, with the profile {profile.name}")

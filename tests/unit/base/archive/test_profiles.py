@@ -14,7 +14,7 @@ from fluvial.base.archive.locations import file_client_at, storage_at
 from fluvial.base.archive.profiles import choose_profile
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.operations.backups.backup import open_backup
-from fluvial.operations.doctor.profiles import check_profiles
+from fluvial.operations.doctor.state import check_profiles
 from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.settings.loading import merge_settings
 from fluvial.stream_apps.checkpoints.storage import DeletionRefusedError

@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from fluvial.base.transport.groups import CommittedOffsets, GroupPosition, GroupProgress
-from fluvial.deployment.monitoring.observer import KafkaObserver
+from fluvial.deployment.monitoring.kafka_state import KafkaObserver
 from fluvial.errors import TransportError
 from support.mock_kafka import MockKafka, mock_kafka
 from support.waiting import until
@@ -70,7 +70,7 @@ def test_unauthorized_offset_request_raises(kafka: MockKafka, monkeypatch: pytes
 def test_groups_at_different_offsets_each_get_the_age_of_their_backlog(kafka: MockKafka) -> None:
     for group in ("new", "fluvial-look"):
         kafka.coordinate(group)
-    with closing(KafkaObserver(kafka.settings)) as observer:
+    with closing(KafkaObserver(kafka.settings, 4.0)) as observer:
 
         def has_both_ages() -> bool:
             state = observer.observe([TOPIC], {GROUP: [TOPIC], "new": [TOPIC]})

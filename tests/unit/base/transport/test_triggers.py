@@ -25,7 +25,7 @@ def test_work_starts_at_once_and_causes_during_it_share_one_more_call():
         serving.cancel()
         await asyncio.wait([serving])
 
-    with closing(VirtualLoop(Trace(keep=False), max_steps=100)) as loop:
+    with closing(VirtualLoop(Trace(), max_steps=100)) as loop:
         loop.run_until_complete(fire_at(10, 10.5, 11, 50))
 
     assert starts == [10, 13, 50]
@@ -48,7 +48,7 @@ def test_a_burst_has_brief_pauses_but_keeps_the_rate():
         await asyncio.wait([serving])
 
     trigger = Trigger(work, pause_seconds=1, burst=2)
-    with closing(VirtualLoop(Trace(keep=False), max_steps=1_000)) as loop:
+    with closing(VirtualLoop(Trace(), max_steps=1_000)) as loop:
         loop.run_until_complete(serve())
 
     assert starts[:5] == pytest.approx([10, 10.1, 10.2, 11, 12])

@@ -1,13 +1,13 @@
 """`fluvial ledger` while a worker is running."""
 
 from collections.abc import Iterable
-from typing import Any
+from types import SimpleNamespace
 
 import pytest
 
-from fluvial.base.transport.groups import GroupPosition
-from fluvial.deployment.ledger import balance as ledger
+from fluvial.deployment.ledger import balance
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
 from support.running_sink import CATALOG
 
@@ -17,32 +17,27 @@ class LiveLog:
 
     end = 100
 
-    def positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
+    def end_offsets(self, partitions: Iterable[tuple[str, int]]) -> dict[tuple[str, int], int]:
         self.end += 1
-        return [GroupPosition(t, 0, self.end, 0, self.end) for t in topics]
+        return dict.fromkeys(partitions, self.end)
 
-    def ledgers(self, places: Iterable[StateId]) -> dict[StateId, tuple[int, dict[str, dict[str, int]]]]:
+    def poll(self) -> dict[StateId, Manifest]:
         self.end += 1
-        counts = {"records": self.end, "ticks": 0, "aggregated": self.end, "duplicates": 0}
-        return {place: (self.end, {"one": {**counts, "dead_lettered": 0}}) for place in places}
+        counts = {"records": self.end, "ticks": 0, "aggregated": self.end, "duplicates": 0, "dead_lettered": 0}
+        return {StateId("t", 0, 0): Manifest(self.end, {"ledger": {"one": counts}}, {})}
 
 
 def test_ledger_never_covers_more_than_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     log = LiveLog()
-
-    def one_partition_each(kafka: Any, topics: set[str]) -> dict[str, int]:
-        return dict.fromkeys(topics, 1)
-
-    monkeypatch.setattr(ledger, "partition_counts", one_partition_each)
-    monkeypatch.setattr(ledger, "GroupProgress", lambda kafka: log)
-    monkeypatch.setattr(ledger, "CheckpointStore", lambda *_: log)
-    monkeypatch.setattr(ledger, "read_deployed_catalog", lambda settings, catalog: catalog)
-    lines = ledger.read_ledger(Settings(), CATALOG)
+    monkeypatch.setattr(balance, "KafkaAdmin", SimpleNamespace(connect=lambda _: log))
+    monkeypatch.setattr(balance, "follow_checkpoints", lambda *_: log)
+    monkeypatch.setattr(balance, "read_deployed_catalog", lambda settings, catalog: catalog)
+    lines = balance.read_ledger(Settings(), CATALOG)
     assert lines
     assert all(line.end >= line.covered for line in lines)
 
 
 def test_counts_of_earlier_releases_add_up() -> None:
     counts = {"records": 9, "ticks": 1, "aggregated": 4, "duplicates": 1, "late": 2, "dead_lettered": 1, "repaired": 2}
-    line = ledger.LedgerLine.from_checkpoint(StateId("t", 0, 0), "minutes", counts, covered=9, end=9)
+    [line] = balance.list_ledger_lines({StateId("t", 0, 0): Manifest(9, {"ledger": {"minutes": counts}}, {})}, {})
     assert (line.marks, line.filtered, line.adds_up) == (1, 2, True)

@@ -8,14 +8,8 @@ from unittest import mock
 
 import pytest
 
-from fluvial.deployment.monitoring.observer import (
-    DeploymentObserver,
-    DeploymentStatus,
-    GroupState,
-    KafkaState,
-    ServerView,
-    ledger_by_topic,
-)
+from fluvial.deployment.monitoring.kafka_state import GroupState, KafkaState
+from fluvial.deployment.monitoring.observer import DeploymentObserver, DeploymentStatus, ServerView, ledger_by_topic
 from fluvial.errors import FluvialError
 from fluvial.services.api import CachedDeploymentStatus
 from fluvial.settings import CassandraSettings, Settings
@@ -108,7 +102,9 @@ def test_slow_observation_returns_the_previous_one_meanwhile() -> None:
 
 
 def test_lag_excludes_deleted_records() -> None:
-    facts = KafkaState(1, {("t", 0): 40}, {("t", 0): 50}, {}, {"g": GroupState("stable", 1, {("t", 0): 7})}, {})
+    facts = KafkaState(
+        ("broker",), {("t", 0): 40}, {("t", 0): 50}, {}, {"g": GroupState("stable", 1, {("t", 0): 7})}, {}
+    )
     assert facts.lag("g", ("t", 0)) == 10
 
 

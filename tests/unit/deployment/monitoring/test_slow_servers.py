@@ -9,9 +9,10 @@ from confluent_kafka import KafkaError, KafkaException
 
 from fluvial.base.transport.admin import probe_kafka
 from fluvial.deployment.monitoring import observer as observing
-from fluvial.deployment.monitoring import server_requests, servers
+from fluvial.deployment.monitoring import server_requests, server_status, servers
+from fluvial.deployment.monitoring.kafka_state import GroupState, KafkaState
 from fluvial.deployment.monitoring.observations import Inspection, ServerView
-from fluvial.deployment.monitoring.observer import DeploymentObserver, GroupState, KafkaState
+from fluvial.deployment.monitoring.observer import DeploymentObserver
 from fluvial.deployment.monitoring.servers import Unreachable
 from fluvial.operations import doctor
 from fluvial.settings import Settings
@@ -35,14 +36,14 @@ def test_a_broker_is_reached_although_each_answer_takes_a_second(monkeypatch):
 def test_status_succeeds_with_a_server_that_answers_late(monkeypatch):
     monkeypatch.setattr(servers, "unreachable", mock.Mock(side_effect=[[SILENT], []]))
     for name in servers.SERVER_NAMES:
-        monkeypatch.setattr(servers, f"{name}_status", mock.MagicMock())
-    status = servers.read_status(Settings())
+        monkeypatch.setattr(server_status, f"{name}_status", mock.MagicMock())
+    status = server_status.read_status(Settings())
     assert (status.ok, status.slow_servers) == (True, ("kafka",))
 
 
 def test_doctor_only_warns_of_a_server_that_answers_late(monkeypatch):
-    monkeypatch.setattr(doctor, "unreachable", lambda *_: [SILENT])
-    monkeypatch.setattr(doctor, "_check_server", lambda *_: [])
+    monkeypatch.setattr(servers, "unreachable", mock.Mock(side_effect=[[SILENT], []]))
+    monkeypatch.setattr(doctor, "_run_check", lambda *_: [])
     assert [advice.level for advice in doctor.examine(Settings(), CATALOG) if advice.area == "kafka"] == ["warning"]
 
 
@@ -53,7 +54,7 @@ def test_doctor_only_warns_of_a_server_that_answers_late(monkeypatch):
 def test_the_last_lag_stays_while_kafka_is_slow(monkeypatch, missing, max_silence_seconds, state):
     settings = Settings()
     groups = dict.fromkeys([settings.worker.group, settings.sink.group], GroupState("stable", 1, {}))
-    facts = KafkaState(1, {("minutes", 0): 0}, {("minutes", 0): 7}, {}, groups, {})
+    facts = KafkaState(("broker",), {("minutes", 0): 0}, {("minutes", 0): 7}, {}, groups, {})
     may_answer = Event()
     monkeypatch.setattr(observing, "KafkaObserver", mock.Mock())
     monkeypatch.setattr(observing.Inspector, "inspect", lambda *_, **__: Inspection())

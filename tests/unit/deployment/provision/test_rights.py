@@ -86,7 +86,7 @@ def test_prefixes_apply_to_all_topics_groups_and_transactions(tmp_path: Path) ->
         return found
 
     names = ids("")
-    assert {"fluvial-worker", "fluvial-sink", "fluvial-notify", "oracle"} < names["group"]
+    assert {"fluvial-worker", "fluvial-sink", "fluvial-notify", "fluvial-look"} < names["group"]
     assert {"iot.readings", "fluvial.peaks", "fluvial.alerts", "fluvial-worker.checkpoints"} < names["topic"]
     assert ids("team-a.") == {kind: {f"team-a.{name}" for name in of_kind} for kind, of_kind in names.items()}
 

@@ -5,8 +5,9 @@ from dataclasses import replace
 import pytest
 
 from fluvial.base.diagnostics.progress import ProgressMeter, format_duration
-from fluvial.cli.audit import _table
-from fluvial.deployment.ledger.balance import DeadLetterCount, LedgerLine, LogAccount, check_account
+from fluvial.cli.ledger_table import LedgerRow, format_ledger
+from fluvial.deployment.ledger.balance import LedgerLine
+from fluvial.operations.audit.accounts import DeadLetterCount, LogAccount, check_account
 
 LEDGER = LedgerLine(
     "readings", 0, "minute", 100, 120, records=95, marks=5, aggregated=80, duplicates=8, dead_lettered=2
@@ -90,9 +91,13 @@ def test_durations_are_rounded_to_readable_units() -> None:
     ]  # fmt: skip
 
 
-def test_ledger_table_aligns_its_topics(capsys: pytest.CaptureFixture[str]) -> None:
-    counts = {"covered": 1, "end": 1, "records": 1, "aggregated": 1}
-    counts |= {"marks": 0, "duplicates": 0, "dead_lettered": 0}
-    _table([LedgerLine("events", 0, name, **counts) for name in ("day", "sensor_minute")], by_partition=False)
-    header, *rows = capsys.readouterr().out.splitlines()
-    assert [row.index("events") for row in rows] == [header.index("TOPIC")] * 2
+def test_table_sums_partitions_whose_differences_cancel_each_other() -> None:
+    lines = [LEDGER, replace(LEDGER, name="day", duplicates=7), replace(LEDGER, name="day", duplicates=9)]
+    header, *rows = format_ledger(
+        [LedgerRow(x.name, x.topic, x, {"behind": 20}, x.adds_up) for x in lines]
+    ).splitlines()
+    assert [row.index("readings") for row in rows] == [header.index("TOPIC")] * 2
+    assert [row.split() for row in rows] == [
+        ["minute", "readings", "95", "5", "80", "8", "2", "20", "yes"],
+        ["day", "readings", "190", "10", "160", "16", "4", "40", "NO"],
+    ]

@@ -2,9 +2,10 @@
 
 import json
 
-from fluvial.cli.audit import _audit_as_json, _audit_as_text
-from fluvial.deployment.ledger.balance import AuditedLine, DeadLetterCount, LedgerLine, LogAccount
-from fluvial.operations.audit.results import Audit
+from fluvial.cli.audit_report import audit_as_json, audit_as_text
+from fluvial.deployment.ledger.balance import LedgerLine
+from fluvial.operations.audit.accounts import AuditedLine, DeadLetterCount, LogAccount
+from fluvial.operations.audit.auditor import Audit
 from fluvial.operations.audit.views.results import AuditedView, ViewDifference
 
 
@@ -18,7 +19,7 @@ def ledger_line(*problems: str) -> AuditedLine:
 
 def test_summary_of_a_correct_audit_counts_records_and_rows() -> None:
     view = AuditedView("minutes", equal=2, not_compared={"changed meanwhile": 4})
-    text = _audit_as_text(Audit((ledger_line(),), views=(view,)), by_partition=True)
+    text = audit_as_text(Audit((ledger_line(),), views=(view,)), by_partition=True)
     assert "readings[1]" in text
     assert text.endswith(
         "10 records in the log, each with one outcome; 2 rows of views are equal; 4 rows not compared."
@@ -29,9 +30,9 @@ def test_problems_are_listed_and_counted() -> None:
     difference = ViewDifference("sensor=s1", {"count": 2}, {"count": 1})
     view = AuditedView("minutes", counts={"different": 3}, differences=(difference,))
     audit = Audit((ledger_line("3 of the log's 13 records were not counted"),), views=(view,))
-    text = _audit_as_text(audit, by_partition=False)
+    text = audit_as_text(audit, by_partition=False)
     assert "minutes readings[1]: 3 of the log's 13 records were not counted" in text
     assert "count is 1, should be 2" in text
     assert text.endswith("Problems found: 1 in the ledger, 3 in the views.")
-    document = json.loads(_audit_as_json(audit))
+    document = json.loads(audit_as_json(audit))
     assert (document["ok"], document["books"][0]["ok"], document["views"][0]["ok"]) == (False, False, False)

@@ -4,11 +4,10 @@ import json
 from collections.abc import Iterator
 
 from fluvial.base.cassandra import connected
-from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.diagnostics.counts import count_of, join_names
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.lease_topic import name_lease_topic
 from fluvial.deployment.monitoring.observations import Problem
-from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS
 from fluvial.deployment.provision.replication import (
     choose_replicas,

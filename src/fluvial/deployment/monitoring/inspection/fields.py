@@ -4,10 +4,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
+from fluvial.base.diagnostics.counts import join_names
 from fluvial.base.formats.avro.writer_aliases import apply_writer_aliases, list_field_names
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.monitoring.observations import Problem
-from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS
 from fluvial.errors import SchemaError
 from fluvial.producers.external.positions import read_positions

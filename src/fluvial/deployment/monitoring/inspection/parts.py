@@ -3,12 +3,13 @@
 from collections.abc import Iterator
 
 from fluvial.base.cassandra import connected
+from fluvial.base.diagnostics.counts import join_names, name_all
 from fluvial.base.transport.admin import KafkaAdmin, MissingTopicError, partitions_of
 from fluvial.base.transport.deployment import APPLY_HINT, deployment_topic
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.monitoring.observations import Problem
-from fluvial.deployment.monitoring.problems import join_names
-from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS, table_sizes
+from fluvial.deployment.monitoring.server_status import table_sizes
+from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS
 from fluvial.deployment.provision.topics import topic_specs
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -73,5 +74,5 @@ def check_tables(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
     written = [view.name for view in catalog.views]
     written += ["alerts"] if catalog.alert_sources else []
     if missing := [name for name in written if name not in existing]:
-        what = f"keyspace {keyspace} lacks the {'tables' if len(missing) > 1 else 'table'} {join_names(missing)}"
+        what = f"keyspace {keyspace} lacks the {name_all('table', missing)}"
         yield Problem(what, APPLY_HINT, "their rows cannot be written or read", "tables", "error")

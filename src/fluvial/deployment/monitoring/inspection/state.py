@@ -2,14 +2,13 @@
 
 from collections.abc import Iterator
 
-from fluvial.base.diagnostics.counts import count_of
+from fluvial.base.diagnostics.counts import count_of, join_names
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.command_lease import find_running_command
 from fluvial.base.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.journal import Journal
 from fluvial.deployment.monitoring.observations import Problem
-from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.monitoring.servers import TIMEOUT_SECONDS
 from fluvial.deployment.monitoring.stored_tables import read_left_out_tables
 from fluvial.deployment.monitoring.view_health import LATE_SECONDS

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from fluvial.base.diagnostics.counts import join_names
 from fluvial.base.formats.avro.sql_types import (
     IGNORES_CONFLICTS,
     IGNORES_UNKNOWN_FIELDS,
@@ -30,7 +31,6 @@ from fluvial.deployment.changes.rebuilds import plan_view_rebuild
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
 from fluvial.deployment.changes.views.removals import list_components
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views, read_copier_gaps
-from fluvial.deployment.monitoring.problems import join_names
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.deployment.provision.table_subjects import (
     compare_table_schema,

@@ -9,7 +9,8 @@ of rows is then only left out if later events change it, or if the view publishe
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import duckdb
@@ -22,7 +23,7 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.query.tables import stored_layouts
 from fluvial.base.query.views.versions import scan_versions
 from fluvial.base.results.rows import fields_to_cells, restore_rows
-from fluvial.base.transport.admin import KafkaAdmin, partition_counts
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.bad_ranges import BadRangeError
 from fluvial.base.transport.deployment import APPLY_HINT, FrozenRows, read_deployment
 from fluvial.base.transport.erased import read_marked_fields
@@ -38,11 +39,8 @@ from fluvial.operations.audit.views.results import AuditedView, ViewDifference
 from fluvial.operations.audit.views.stored_input import SplitRowsInput, StoredInput
 from fluvial.operations.audit.views.workspace import AuditWorkspace
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.frozen_states import has_later_columns
-from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
-from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
-from fluvial.stream_apps.declare.sql.definitions import SqlTable
+from fluvial.stream_apps.checkpoints.reading import follow_checkpoints
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.log.sources import TopicSource
 from fluvial.stream_apps.plan.graph import Catalog
@@ -50,6 +48,7 @@ from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.plan.views.function_registry import describe_error, watch_memory
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import CLOCK_MS, TABLE_PREFIX
+from fluvial.stream_apps.views.freshness.waits import WaitAnnouncer
 from fluvial.stream_apps.views.routing.positions import has_routed
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.worker.shared_state import SHARES
@@ -81,14 +80,8 @@ class ViewAuditor:
         self._deployment = read_deployment(settings)
         self._rebuild = self._deployment.rebuilds.get(view.name)
         self._admin = KafkaAdmin.connect(settings.kafka)
-        checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
-        counts = partition_counts(settings.kafka, {*view.route, checkpoints})
-        places = [
-            StateId(topic, p, settings.worker.generation)
-            for topic in view.topics.values()
-            for p in range(counts[topic])
-        ]
-        self._checkpoints = CheckpointFollower(settings.kafka, checkpoints, counts[checkpoints], places)
+        self._announcer = WaitAnnouncer(settings)
+        self._checkpoints = follow_checkpoints(settings, view.topics.values())
         # The tables whose stored rows are the input.
         self._stored_names: set[str] = set()
         # The routed tables in which only the router knows the order of some records of one row.
@@ -108,7 +101,7 @@ class ViewAuditor:
         """Return whether a table can be right although it is not what the records that are not erased amount to."""
         table = self._view.tables[name]
         if self._deployment.table_rebuild(name).has_rewritten_rows:
-            return True  # it may have rows of a former topic
+            return True  # it may have rows from before its topic was replaced
         histories = [TableHistory.from_json(one["history"]) for one in self._read_states(TABLE_PREFIX + name) if one]
         if any(history.has_unrepeatable_deletion for history in histories):
             return True
@@ -275,8 +268,8 @@ class ViewAuditor:
             yield f"compared with the stored rows of {', '.join(sorted(self._stored_names))}, instead of the log"
         if (frozen := self._frozen_rows) is not None:
             yield f"rows whose {frozen.column} is before {iso_from_ms(frozen.before_ms)} are not compared: events have expired"
-        span = self._options.selection.span
-        if self._view.time is None and (span.begin is not None or span.end is not None):
+        selection = self._options.selection
+        if self._view.time is None and (selection.begin_ms is not None or selection.end_ms is not None):
             yield "it has no time, so --from and --to do not apply"
 
     def _find_other_doubts(self) -> Iterator[str]:
@@ -299,39 +292,38 @@ class ViewAuditor:
         return all(SHARES in manifest.values["components"].get(self._view.name, {}) for manifest in manifests)
 
     def _wait_for_workers(self) -> Iterator[str]:
-        """Wait until they have published all that follows from the log; yield a doubt if they do not."""
-        for table in self._view.tables.values():
-            if table.division.is_routed and not self._wait_for_router(table):
+        """Wait until the workers have published all that follows from the log. Yield a doubt if they do not."""
+        progress = GroupProgress(self._settings.kafka)
+        for table in (table for table in self._view.tables.values() if table.division.is_routed):
+            is_routed = partial(
+                has_routed, progress, self._settings, table, dict(enumerate(self._read_ends(table.topic)))
+            )
+            if not self._wait_until(is_routed, f"the router of {table.name}"):
                 yield f"workers have not caught up with {table.topic}; start them, or increase --wait"
                 return
         ends = {topic: self._read_ends(topic) for topic in self._view.table_topics.values()}
         for topic in self._view.route:
-            deadline = self._settings.clients.clock() + self._patience_seconds(self._settings.worker.group)
             # The changes of one step are only complete when the step before it has published them.
-            own_ends = ends.get(topic) or self._read_ends(topic)
-            while not self._has_reached(self._checkpoints.poll(), topic, own_ends):
-                if self._settings.clients.clock() >= deadline:
-                    yield self._explain_lag(topic)
-                    return
-                self._report(ProgressUpdate(self._view.name, f"waiting for the checkpoints of {topic}"))
-                self._settings.clients.sleep(POLL_SECONDS)
+            has_reached = partial(self._has_reached, topic, ends.get(topic) or self._read_ends(topic))
+            if not self._wait_until(has_reached, f"the checkpoints of {topic}"):
+                yield self._explain_lag(topic)
+                return
 
-    def _wait_for_router(self, table: SqlTable) -> bool:
-        """Return whether it has passed the present ends of a table's topic."""
-        progress = GroupProgress(self._settings.kafka)
-        ends = dict(enumerate(self._read_ends(table.topic)))
+    def _wait_until(self, condition: Callable[[], bool], subject: str) -> bool:
+        """Return whether a condition comes true in time. There is no wait unless workers run."""
         deadline = self._settings.clients.clock() + self._patience_seconds(self._settings.worker.group)
-        while not has_routed(progress, self._settings, table, ends):
+        while not condition():
             if self._settings.clients.clock() >= deadline:
                 return False
-            self._report(ProgressUpdate(self._view.name, f"waiting for the router of {table.name}"))
+            self._announcer.announce([self._view])
+            self._report(ProgressUpdate(self._view.name, f"waiting for {subject}"))
             self._settings.clients.sleep(POLL_SECONDS)
         return True
 
-    def _has_reached(self, manifests: Mapping[StateId, Manifest], topic: str, ends: Sequence[int]) -> bool:
+    def _has_reached(self, topic: str, ends: Sequence[int]) -> bool:
         ledgers = {
             at.partition: manifest.ledger.get(self._view.name, {})
-            for at, manifest in manifests.items()
+            for at, manifest in self._checkpoints.poll().items()
             if at.topic == topic
         }
         return all(

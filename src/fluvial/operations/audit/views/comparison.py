@@ -141,7 +141,7 @@ class ViewComparison:
         conditions = ["true"]
         if (frozen := self.frozen_rows) is not None:
             conditions.append(f"(epoch_ms(source.{self._values[frozen.column]}) < {frozen.before_ms}) IS NOT true")
-        for operator, bound in ((">=", self._selection.span.begin), ("<", self._selection.span.end)):
+        for operator, bound in ((">=", self._selection.begin_ms), ("<", self._selection.end_ms)):
             if bound is not None and self._view.time is not None:
                 conditions.append(f"epoch_ms(source.{self._values[self._view.time]}) {operator} {bound}")
         return f"FROM {quote_name(relation)} AS source SELECT {', '.join(columns)} WHERE {' AND '.join(conditions)}"

@@ -53,21 +53,12 @@ class StoredInput:
             self.horizon_ms = max(one.history.horizon_ms for one in tables)
             new_offsets = sum(map(_count_read_offsets, partitions)) - self._total_offsets
             if new_offsets:
-                self._set_rows(reference, self._scan(tables))
+                self._set_rows(reference, scan_table(table.name, tables, self._report))
         self._total_offsets += new_offsets
         return new_offsets
 
     def _set_rows(self, reference: ViewReference, parts: Iterator[pa.Table]) -> None:
         reference.replace_rows(self._table, parts)
-
-    def _scan(self, partitions: Sequence[StoredTable]) -> Iterator[pa.Table]:
-        total = sum(partition.store.count_rows() for partition in partitions)
-        meter = ProgressMeter(self._report, f"table {self._table.name}", "rows", total)
-        for partition in partitions:
-            for rows in partition.scan():
-                yield rows
-                meter.add(len(rows))
-        meter.finish()
 
 
 class SplitRowsInput(StoredInput):
@@ -75,6 +66,16 @@ class SplitRowsInput(StoredInput):
 
     def _set_rows(self, reference: ViewReference, parts: Iterator[pa.Table]) -> None:
         reference.choose_split_rows(self._table, parts)
+
+
+def scan_table(name: str, partitions: Sequence[StoredTable], report: ReportProgress) -> Iterator[pa.Table]:
+    """Yield the rows of a stored table in parts, and report the progress."""
+    meter = ProgressMeter(report, f"table {name}", "rows", sum(one.store.count_rows() for one in partitions))
+    for partition in partitions:
+        for rows in partition.scan():
+            yield rows
+            meter.add(len(rows))
+    meter.finish()
 
 
 def _count_read_offsets(partition: TablePartition) -> int:

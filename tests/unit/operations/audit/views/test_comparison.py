@@ -3,7 +3,7 @@
 import pyarrow as pa
 
 from fluvial import Declaration
-from fluvial.operations.audit.options import AuditSelection, WindowStarts
+from fluvial.operations.audit.options import AuditSelection
 from fluvial.operations.audit.views.comparison import ViewComparison
 from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.plan.graph import Catalog
@@ -62,4 +62,4 @@ def test_a_sample_and_a_range_of_time_select_both_sides():
     assert outcome_of(comparison_of(TOTALS, totals, AuditSelection(sample=2, seed=-1))) == (2, [])
     days = "SELECT DATE '1970-01-01' + id::INT AS day, count(*) AS n FROM orders GROUP BY ALL"
     table = {"day": ["1970-01-02", "1970-01-05"], "n": [9, 1]}
-    assert outcome_of(comparison_of(days, table, AuditSelection(span=WindowStarts(4 * 86_400_000)))) == (1, [])
+    assert outcome_of(comparison_of(days, table, AuditSelection(begin_ms=4 * 86_400_000))) == (1, [])

@@ -4,7 +4,7 @@ import numpy as np
 
 from fluvial.base.formats.packs import ENTRY, Pack
 from fluvial.base.transport.messages import PlainRecord, columns_of
-from fluvial.operations.audit.views.task_logs import TaskLog
+from fluvial.operations.audit.ledger import RecordCounter
 
 
 def encode_pack(offsets: range, generation: int = 1) -> bytes:
@@ -17,10 +17,10 @@ def encode_pack(offsets: range, generation: int = 1) -> bytes:
 def test_repeated_and_fenced_records_do_not_count():
     values = [encode_pack(range(5)), None, encode_pack(range(5, 9), generation=0), encode_pack(range(3, 7))]
     records = [PlainRecord(offset, 0, None, value) for offset, value in enumerate(values)]
-    log = TaskLog(generation=1, counts={2: 0, 4: 0}, dead_offsets={0: {4, 6, 8}})
+    log = RecordCounter({2: 0, 4: 0}, router_generation=1, rejections={(0, offset): ["v"] for offset in (4, 6, 8)})
 
     log.add(columns_of("orders.fluvial-tasks.1", 0, records, len(records)))
 
     assert log.counts == {2: 6, 4: 8}
-    assert log.dead_packs == {(0, 4): 0, (0, 6): 3}
-    assert log.former_records == 4
+    assert log.rejected_packs == {(0, 4): 0, (0, 6): 3}
+    assert log.fenced_records == 4

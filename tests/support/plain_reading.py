@@ -1,10 +1,9 @@
-"""Reads a partition for an audit, with confluent-kafka and fastavro, and without the product's code."""
+"""Reads a partition with confluent-kafka and fastavro, and without the product's code."""
 
 import io
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from operator import methodcaller
 from typing import Any
 from uuid import UUID
 
@@ -17,51 +16,22 @@ SchemaById = Callable[[int | UUID], Schema]
 
 READ_TIMEOUT_SECONDS = 60.0
 
-# What `read_messages` yields, for callers that do not import the client.
-KafkaMessage = Message
-
 
 class RegistryUnreachableError(Exception):
     """The registry is unavailable, so it is unknown whether a payload is valid."""
 
 
 def read_messages(
-    connection: Mapping[str, Any],
-    topic: str,
-    partition: int,
-    *,
-    begin: int | None = None,
-    until: int | None = None,
-    open_consumer: Callable[[dict[str, Any]], Consumer] = Consumer,
+    connection: Mapping[str, Any], topic: str, partition: int, *, begin: int | None = None, until: int | None = None
 ) -> Iterator[Message]:
     """Yield the committed records of a partition from ``begin`` (default: its first) up to ``until`` (default: its end).
 
     ``connection`` has librdkafka's connection options.
 
     Raises:
-        KafkaException: see `read_message_lists`.
-    """
-    for messages in read_message_lists(
-        connection, topic, partition, begin=begin, until=until, open_consumer=open_consumer
-    ):
-        yield from messages
-
-
-def read_message_lists(
-    connection: Mapping[str, Any],
-    topic: str,
-    partition: int,
-    *,
-    begin: int | None = None,
-    until: int | None = None,
-    open_consumer: Callable[[dict[str, Any]], Consumer] = Consumer,
-) -> Iterator[list[Message]]:
-    """Like `read_messages`, in lists that are not empty. Counting these is much faster than a loop over each record.
-
-    Raises:
         KafkaException: Kafka does not respond for a minute, or the log does not reach back to ``begin``.
     """
-    consumer = open_consumer(
+    consumer = Consumer(
         {
             "group.id": "oracle",
             **connection,
@@ -85,16 +55,12 @@ def read_message_lists(
                 deadline = time.monotonic() + READ_TIMEOUT_SECONDS
             elif time.monotonic() > deadline:
                 raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"{topic}[{partition}] does not answer"))
-            has_only_records = messages and not any(map(methodcaller("error"), messages))
-            if has_only_records and (until is None or messages[-1].offset() < until - 1):
-                yield messages
-                continue
             for message in messages:
                 error = message.error()
                 if error is None:
                     if until is not None and message.offset() >= until:
                         return
-                    yield [message]
+                    yield message
                     if until is not None and message.offset() == until - 1:
                         return
                 elif error.code() == KafkaError._PARTITION_EOF:
