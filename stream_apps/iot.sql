@@ -2,6 +2,7 @@
 --
 -- That topic is the table iot_readings (sensor_id, site, metric, event_time, value, unit, sequence). A reading that is sent
 -- twice is stored once, and a late one counts like any other. A row says `final` one minute after the end of its window.
+-- While readings keep arriving, a view with a `lag` writes its other changes once in that time.
 
 CREATE VIEW sensor_values AS FROM iot_readings WHERE isfinite(value);
 
@@ -21,16 +22,16 @@ FROM (
 );
 
 CREATE MATERIALIZED VIEW sensor_minute
-WITH (key = 'sensor_id, metric', time = 'window_start', bucket = 'day') AS
+WITH (key = 'sensor_id, metric', time = 'window_start', bucket = 'day', lag = '30 seconds') AS
 FROM sensor_statistics(INTERVAL 1 MINUTE);
 
 CREATE MATERIALIZED VIEW sensor_hour
-WITH (key = 'sensor_id, metric', time = 'window_start', bucket = 'month') AS
+WITH (key = 'sensor_id, metric', time = 'window_start', bucket = 'month', lag = '5 minutes') AS
 FROM sensor_statistics(INTERVAL 1 HOUR);
 
 -- One Cassandra partition has a day of all sensors of a site.
 CREATE MATERIALIZED VIEW site_day
-WITH (key = 'site', time = 'window_start', bucket = 'day', order = 'window_start DESC, sensor_id, metric') AS
+WITH (key = 'site', time = 'window_start', bucket = 'day', order = 'window_start DESC, sensor_id, metric', lag = '15 minutes') AS
 SELECT *, window_end <= now() - INTERVAL 1 MINUTE AS final
 FROM (
     SELECT site, sensor_id, metric, time_bucket(INTERVAL 24 HOUR, event_time) AS window_start,

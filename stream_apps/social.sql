@@ -2,6 +2,7 @@
 --
 -- That topic is the table social_posts (post_id, author_id, network, event_time, text, language, hashtags, reply_to), and
 -- social.deletions is social_deletions. A row says `final` one minute after the end of its window.
+-- While posts keep arriving, each view writes its other changes once per `lag`.
 
 -- A deleted account is one deletion whose post_id ends in /*.
 CREATE VIEW current_posts AS
@@ -14,25 +15,25 @@ CREATE VIEW hashtag_uses AS SELECT network, author_id, event_time, unnest(list_d
 CREATE MACRO has_ended(window_end) AS window_end + INTERVAL 1 MINUTE <= now();
 
 CREATE MATERIALIZED VIEW network_minute
-WITH (key = 'network', time = 'window_start', bucket = 'day') AS
+WITH (key = 'network', time = 'window_start', bucket = 'day', lag = '10 seconds') AS
 SELECT network, window_start, window_end, count(*) AS count, count(DISTINCT author_id) AS "distinct", has_ended(window_end) AS final
 FROM tumble(current_posts, event_time, INTERVAL 1 MINUTE) GROUP BY network, window_start, window_end;
 
 CREATE MATERIALIZED VIEW hashtag_minute
-WITH (key = 'network, hashtag', time = 'window_start', bucket = 'day') AS
+WITH (key = 'network, hashtag', time = 'window_start', bucket = 'day', lag = '10 seconds') AS
 SELECT network, hashtag, window_start, window_end, count(*) AS count, count(DISTINCT author_id) AS "distinct",
        has_ended(window_end) AS final
 FROM tumble(hashtag_uses, event_time, INTERVAL 1 MINUTE) GROUP BY network, hashtag, window_start, window_end;
 
 CREATE MATERIALIZED VIEW hashtag_authors
-WITH (key = 'network, hashtag', time = 'window_start', bucket = 'month') AS
+WITH (key = 'network, hashtag', time = 'window_start', bucket = 'month', lag = '30 seconds') AS
 SELECT network, hashtag, window_start, window_end, count(*)::DOUBLE AS posts, count(DISTINCT author_id) AS authors,
        has_ended(window_end) AS final
 FROM tumble(hashtag_uses, event_time, INTERVAL 1 HOUR) GROUP BY network, hashtag, window_start, window_end;
 
 -- The uses of all hashtags in an hour, and the 20 most frequent ones.
 CREATE MATERIALIZED VIEW trending_hour
-WITH (key = 'network', time = 'window_start', bucket = 'month') AS
+WITH (key = 'network', time = 'window_start', bucket = 'month', lag = '30 seconds') AS
 WITH totals AS (
     SELECT network, window_start, window_end, sum(posts) AS sum FROM hashtag_authors GROUP BY ALL
 ), leaders AS (
@@ -48,7 +49,7 @@ FROM totals JOIN lists USING (network, window_start);
 -- account makes no trend. The baseline is the mean of all hours since the first use, whose weights halve every 12 hours.
 -- The deviation allows for Poisson noise, and for a quarter of the baseline as normal variation.
 CREATE MATERIALIZED VIEW hashtag_surprise
-WITH (key = 'network, hashtag', time = 'window_start', bucket = 'month') AS
+WITH (key = 'network, hashtag', time = 'window_start', bucket = 'month', lag = '30 seconds') AS
 WITH hours AS (
     SELECT network, hashtag, window_start, window_end, authors, epoch_ms(window_start) // 3600000 AS hour,
            epoch_ms(min(window_start) OVER (PARTITION BY network, hashtag ORDER BY window_start)) // 3600000 AS first_hour
@@ -69,7 +70,7 @@ FROM baselines;
 
 -- Chance rarely exceeds three standard deviations. A new hashtag needs three authors for that.
 CREATE MATERIALIZED VIEW trending_surprise
-WITH (key = 'network', time = 'window_start', bucket = 'month') AS
+WITH (key = 'network', time = 'window_start', bucket = 'month', lag = '30 seconds') AS
 WITH leaders AS (
     FROM hashtag_surprise QUALIFY row_number() OVER (PARTITION BY network, window_start ORDER BY surprise DESC, hashtag) <= 20
 )
@@ -80,6 +81,6 @@ FROM leaders GROUP BY network, window_start, window_end;
 
 -- Runs of posts of one author that are at most 30 minutes apart.
 CREATE MATERIALIZED VIEW author_sessions
-WITH (key = 'author_id', time = 'window_start', bucket = 'month') AS
+WITH (key = 'author_id', time = 'window_start', bucket = 'month', lag = '30 seconds') AS
 SELECT author_id, window_start, window_end, count(*) AS count, has_ended(window_end) AS final
 FROM session(current_posts, author_id, event_time, INTERVAL 30 MINUTE) GROUP BY author_id, window_start, window_end;

@@ -35,6 +35,11 @@ class Step(ABC):
         """The steps whose results it reads, and computes itself if they are not at its offset."""
         return ()
 
+    @property
+    def lag_ms(self) -> int:
+        """How long its output may wait by its declaration."""
+        return 0
+
     def choose_operator(self) -> str:
         """Return ``operator``, or a class that also continues the state of an earlier plan."""
         return self.operator

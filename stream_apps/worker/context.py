@@ -1,7 +1,7 @@
 """What the components of one worker share."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Set
 from functools import partial
 
 from faust.types import TP
@@ -13,6 +13,7 @@ from fluvial.base.transport.pauses import Pauses
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.worker.extensions import WorkerExtension
 from fluvial.stream_apps.worker.metrics import WorkerMetrics
+from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.partition_state import PartitionState, start_task
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.stage_factory import StageFactory
@@ -44,6 +45,10 @@ class WorkerContext:
         self.is_live = True
         #: Grows while long batches make progress.
         self.slow_progress = 0
+        #: See `Flush.recent_times`.
+        self.recent_times: Mapping[str, range] = {}
+        #: The names of the views whose changes wait because of a lag.
+        self.resting_views: Set[str] = frozenset()
 
     def switch_revision(self, factory: StageFactory, guard: TopicGuard | None) -> None:
         """Continue with the plans of another factory."""
@@ -69,6 +74,16 @@ class WorkerContext:
     def is_following(self) -> bool:
         """Whether the worker reads live records, and is neither rebalancing nor stopping."""
         return self.is_live and bool(self.app.flow_control.is_active())
+
+    def create_timer_flush(self, *, starts_epochs: bool = True) -> Flush:
+        """Return a request for the marks that are due now."""
+        clients = self.clients
+        return Flush(FlushReason.TIMER, clients.clock(), clients.measures_costs, starts_epochs, self.recent_times)
+
+    def needs_refresh(self, stage: PartitionStage) -> bool:
+        """Return whether a stage has a dirty view that is not resting."""
+        branches = (branch for branch in stage.branches if branch.step.name not in self.resting_views)
+        return any(branch.operator.dirty_since_ms is not None for branch in branches)
 
     async def visit_partitions(self, visit: Callable[[PartitionState], Awaitable[None]]) -> None:
         """Call a function with one partition after the other, as long as the worker `is_following`."""

@@ -59,7 +59,7 @@ class _PartitionStatus:
             # Two partitions' differences must not cancel each other.
             yield metrics.LEDGER_DIFFERENCE, (tp.topic, view), abs(difference)
         for view, since_ms in self.views_behind_since_ms.items():
-            yield metrics.VIEW_LAG, (view,), 0.0 if since_ms is None else now - since_ms / 1000
+            yield metrics.VIEW_LAG, (view,), 0.0 if since_ms is None else max(now - since_ms / 1000, 0.0)
         for metric, owner, value in self.gauges:
             yield metric, (owner.partition(":")[2] if metric is metrics.TABLE_BYTES else owner,), value
 
@@ -209,13 +209,12 @@ def _list_isolation_gauges(stage: PartitionStage) -> Iterator[tuple[MetricSpec, 
 
 
 def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
-    """Return for each view the timestamp from which records are dirty or unread; None if none is."""
+    """Return for each view the time from which its dirty or unread records are overdue; None if it has none."""
     times = {}
     live_offset = stage.live_offset
     for branch in stage.branches:
         if branch.operator.lag_metric is metrics.VIEW_LAG:
             has_unread = stage.is_backlog or branch.next_offset < live_offset
-            times[branch.step.name] = branch.operator.dirty_since_ms or (
-                branch.newest_record_ms if has_unread else None
-            )
+            since_ms = branch.operator.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
+            times[branch.step.name] = None if since_ms is None else since_ms + branch.step.lag_ms
     return times

@@ -15,7 +15,6 @@ from fluvial.stream_apps.checkpoints.keys import DIVISION, seed_name
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.upgrade.owners import add_owners
 from fluvial.stream_apps.worker.first_offsets import FirstOffsets
 from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch
@@ -140,7 +139,7 @@ class StageRebuilds:
             CheckpointError: one is of a rebuild that the record lacks, so new rows would lose against the table's.
         """
         components = {}
-        for name, component in add_owners(attach_sources(snapshot["components"])).items():
+        for name, component in attach_sources(snapshot["components"]).items():
             stored = component.get("generation", snapshot["generation"])
             former = FORMER_PREFIX + name.removeprefix(FORMER_PREFIX)
             is_running = not component.get(IS_LEFT_OUT) and PAUSED not in component

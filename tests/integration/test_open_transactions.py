@@ -1,14 +1,8 @@
 """A table's producer always has an open transaction, like Flink's exactly-once sink."""
 
-import asyncio
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-
 import pytest
 from confluent_kafka import Producer
 
-from fluvial import Fluvial
 from fluvial.base.formats.avro.schema import DatumWriter
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.connection import librdkafka_config
@@ -16,7 +10,7 @@ from fluvial.base.transport.registry import Registry
 from fluvial.serving.freshness import FreshnessObserver
 from fluvial.stream_apps.views.routing import reading
 from fluvial.stream_apps.views.scheduling import open_transactions
-from support.view_deployments import deployed_views
+from support.view_deployments import deployed_views, running
 from support.waiting import until
 
 pytestmark = [
@@ -35,23 +29,6 @@ WAIT_SECONDS = 120
 # The time of a barrier is a little earlier than its record, and a router needs the ends after it.
 MARKS = 8
 EVENTS = 20
-
-
-@contextmanager
-def running(settings):
-    has_ended = threading.Event()
-
-    async def run_services():
-        async with Fluvial(settings=settings) as app, app.running():
-            await asyncio.to_thread(has_ended.wait)
-
-    with ThreadPoolExecutor(1) as pool:
-        services = pool.submit(asyncio.run, run_services())
-        try:
-            yield
-        finally:
-            has_ended.set()
-            services.result()
 
 
 @pytest.mark.parametrize("tasks", [2, 1], ids=["without a router", "with a router"])

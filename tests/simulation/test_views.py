@@ -23,12 +23,20 @@ SEED_COST = 20
 NEWEST = "SELECT DISTINCT meter, max(t) AS newest FROM readings GROUP BY meter"
 
 
+def declare_with_lags(seed, select, earlier):
+    """Give some of the views a lag. A run lasts for up to a minute."""
+    rng = random.Random(f"lags {seed}")
+    declaration = declare(select, **earlier)
+    views = tuple(replace(view, lag_ms=rng.choice([0, 3_000, 20_000])) for view in declaration.views)
+    return replace(declaration, views=views)
+
+
 def test_random_view_survives_faults(seed, monkeypatch):
     if seed % 2:
         use_tiny_thresholds(monkeypatch)
     select, earlier = draw_view(seed, depth=2 if seed % 4 == 0 else 1)
     print(earlier, select)
-    trace = simulate(declare(select, **earlier), random_records(random.Random(seed), 30), seed=seed)
+    trace = simulate(declare_with_lags(seed, select, earlier), random_records(random.Random(seed), 30), seed=seed)
     assert any("end of all faults" in line for line in trace)
 
 
@@ -51,7 +59,7 @@ def test_other_types_and_results(select):
 def test_random_view_with_a_clock_survives_faults(number):
     select, earlier = draw_view(number, 1, ClockGrammar)
     print(earlier, select)
-    trace = simulate(declare(select, **earlier), random_records(random.Random(number), 21), seed=number)
+    trace = simulate(declare_with_lags(number, select, earlier), random_records(random.Random(number), 21), seed=number)
     assert any("end of all faults" in line for line in trace)
 
 

@@ -7,7 +7,9 @@ with deployed_views(cluster_settings, tmp_path, sql) as views:
 """
 
 import asyncio
+import threading
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -19,6 +21,7 @@ from cassandra.metadata import protect_name
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewPartitions
 
+from fluvial import Fluvial
 from fluvial.base.cassandra import connected
 from fluvial.base.query.cells import decoded, execute_raw
 from fluvial.base.results.layout import ViewLayout, carrier_type
@@ -162,3 +165,21 @@ def deployed_views(
         commands.run("init")
         with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
             yield ViewDeployment(settings, commands, session)
+
+
+@contextmanager
+def running(settings: Settings) -> Iterator[None]:
+    """Run a worker and a sink in another thread."""
+    has_ended = threading.Event()
+
+    async def run_services() -> None:
+        async with Fluvial(settings=settings) as app, app.running():
+            await asyncio.to_thread(has_ended.wait)
+
+    with ThreadPoolExecutor(1) as pool:
+        services = pool.submit(asyncio.run, run_services())
+        try:
+            yield
+        finally:
+            has_ended.set()
+            services.result()

@@ -1,6 +1,6 @@
 """What ``fluvial explain`` says about a view."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -9,6 +9,8 @@ from fluvial.base.output.text_tables import aligned_lines
 from fluvial.base.results.layout import SHARD
 from fluvial.cli.cost_tables import format_costs
 from fluvial.settings import Settings, WorkerSettings
+from fluvial.stream_apps.declare.sql.definitions import Macro, SavedQuery
+from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
 from fluvial.stream_apps.plan.views.expiry.kept_events import list_kept_columns
 from fluvial.stream_apps.plan.views.nodes import Exchange, Node
@@ -55,6 +57,7 @@ def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "
         "grows_with": list(dict.fromkeys(growth)),
         "stored_columns": {table: view.fields_of(table) for table in view.tables},
         "table_retentions_ms": {name: table.retention_ms for name, table in view.tables.items() if table.retention_ms},
+        "lag_ms": view.declared.lag_ms or None,
         "on_expiry": view.declared.on_expiry,
         "kept_columns": list_kept_columns(view),
         "frozen_steps": [numbers[node] for node in lifetimes.list_frozen_joins()],
@@ -77,7 +80,7 @@ def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "
 
 
 def analyze_views(views: Sequence[PlannedView], settings: Settings) -> list[dict[str, Any]]:
-    """Like `describe_view`, for the deployed versions of the plans, with what workers have ``measured``. Blocking.
+    """Describe the deployed plans of some views, and add what workers have ``measured``. Blocking.
 
     Raises:
         FluvialError: Kafka does not answer.
@@ -125,6 +128,7 @@ def format_view(view: dict[str, Any]) -> list[str]:
         "measured": _format_measured(view) if "measured" in view else [],
         "repartitions": [f"{view['repartitions']}, in {view['shuffle_topic']}" if view["repartitions"] else "none"],
         "cost grows with": view["grows_with"] or ["the changed rows only"],
+        "lag": [f"changes wait for up to {format_duration(view['lag_ms'])}"] if view["lag_ms"] else [],
         "memory": [f"what a change reads must fit into {view['memory_mb']:,} MB (worker.view_memory_mb)"],
         "disk": [*stored, f"a cache of up to {view['disk_mb']:,} MB for all views of a worker (worker.view_disk_mb)"],
         "as events expire": _format_expiry(view),
@@ -171,3 +175,53 @@ def _format_step(step: dict[str, Any]) -> list[str]:
     number = step["step"]
     inputs = "" if step["inputs"] in ([], [number - 1]) else f", from {' and '.join(map(str, step['inputs']))}"
     return [f"{number}. {step['description']}{inputs} [{step['strategy']}]", *(f"   {cost}" for cost in step["costs"])]
+
+
+def describe_saved(catalog: Catalog, names: Collection[str]) -> list[dict[str, Any]]:
+    """Return the saved queries and macros among some names as plain values; all of them if there are no names."""
+    requested = {name.lower() for name in names}
+    views = [view for name, view in catalog.saved_views.items() if name in requested or not requested]
+    macros = [macro for name, macro in catalog.macros.items() if name in requested or not requested]
+    return [
+        *(_describe_saved_query(catalog, view) for view in views),
+        *(_describe_macro(catalog, one) for one in macros),
+    ]
+
+
+def _describe_saved_query(catalog: Catalog, saved: SavedQuery) -> dict[str, Any]:
+    return {
+        "saved_view": saved.name,
+        "location": str(saved.declared.location),
+        "columns": {column.name: column.type for column in saved.columns},
+        "reads": list(saved.sources),
+        "included_in": [view.name for view in catalog.views if any(one.name == saved.name for one in view.upstream)],
+    }
+
+
+def _describe_macro(catalog: Catalog, macro: Macro) -> dict[str, Any]:
+    return {
+        "macro": macro.name,
+        "location": str(macro.location),
+        "returns": "table" if macro.is_table else "value",
+        "calls": [macro.name + form.signature for form in macro.forms],
+        "included_in": [
+            view.name for view in catalog.views if any(macro in one.macros for one in (view.declared, *view.upstream))
+        ],
+    }
+
+
+def format_saved(saved: dict[str, Any]) -> list[str]:
+    """Return the lines for one result of `describe_saved`."""
+    if "macro" in saved:
+        head = f"macro {saved['macro']}"
+        facts = {"call": " or ".join(saved["calls"]), "returns": f"a {saved['returns']}"}
+    else:
+        head = f"saved query {saved['saved_view']}"
+        facts = {
+            "columns": ", ".join(saved["columns"]) or f'see fluvial sql "DESCRIBE {saved["saved_view"]}"',
+            "reads": ", ".join(saved["reads"]) or "no table",
+            "stores": "nothing: each statement that reads it computes it",
+        }
+    facts["declared at"] = saved["location"]
+    facts["an edit rebuilds"] = ", ".join(saved["included_in"]) or "no view"
+    return [head, *(f"   {line}" for line in aligned_lines(list(facts.items())))]

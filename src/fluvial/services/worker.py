@@ -144,7 +144,7 @@ def building_worker(
         factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
         services = WorkerServices(
             extensions=(
-                ViewTasks,
+                partial(ViewTasks, sink_group=settings.sink.group),
                 partial(Routers, settings=settings, registry=registry, gaps=from_available),
                 partial(TaskLag, settings=settings),
                 partial(TopicTrimmer, settings=settings),
@@ -221,7 +221,7 @@ def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:
 
 
 def _check_stores(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
-    """Refuse a log other than that of the tables' rows. Without Cassandra, start anyway: workers do not need it.
+    """Refuse to start if the rows in Cassandra come from another log. Without Cassandra, start anyway: workers do not need it.
 
     Sinks make the same check before they write.
     """

@@ -24,6 +24,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.freshness.tracking import CopyTracker, FreshnessTracker, Offsets, ViewFreshness
+from fluvial.stream_apps.views.freshness.waits import WaitAnnouncer
 from fluvial.stream_apps.views.routing.positions import router_group
 
 log = logging.getLogger(__name__)
@@ -65,6 +66,7 @@ class FreshnessObserver:
         self._deployment_ends: list[int] = []
         self._failure: str | None = None
         self._housekeeping = Housekeeping(log, "the freshness of views is unknown")
+        self._announcer = WaitAnnouncer(settings)
         self._pause_watch = PauseWatch(settings.kafka)
         # By view or table: the bad range at which it stands, and for how many seconds it was seen there.
         self._pauses: dict[str, tuple[BadRange, float]] = {}
@@ -73,12 +75,18 @@ class FreshnessObserver:
     def _progress(self) -> GroupProgress:
         return GroupProgress(self._settings.kafka, self._timeout_seconds)
 
-    def observe(self) -> list[ViewFreshness]:
-        """Return the freshness of all views. While Kafka fails, their times stay. Blocking."""
+    def observe(self, awaited_names: Collection[str] = ()) -> list[ViewFreshness]:
+        """Return the freshness of all views. While Kafka fails, their times stay. Blocking.
+
+        Workers ignore the lag of the awaited views for the next moments.
+        """
         if not self._views and not self._copies:
             return []
         with self._housekeeping.attempt():
             self._update()
+        if self._failure is None:
+            awaited = (view for view in self._views if view.name in awaited_names)
+            self._announcer.announce(view for view in awaited if self._trackers[view.name].freshness.waiting_for)
         return list(map(self.describe, self._trackers))
 
     def _update(self) -> None:
@@ -234,11 +242,11 @@ def wait_for_views(settings: Settings, catalog: Catalog, names: Collection[str],
     deadline = time.monotonic() + seconds
     copies = {name: topic for name, topic in list_copies(catalog).items() if name in names}
     observer = FreshnessObserver(settings, catalog, find_awaited_views(catalog, names), copies=copies)
-    observer.observe()
+    observer.observe(names)
     pauses = growing_pauses(POLL_SECONDS)
     while name := observer.find_stale(names, 0):
         blocked_name = observer.find_blocked(names, 0)
         if blocked_name or time.monotonic() >= deadline:
             raise observer.explain_timeout(blocked_name or name, seconds)
         time.sleep(next(pauses))
-        observer.observe()
+        observer.observe(names)

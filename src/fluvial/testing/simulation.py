@@ -69,7 +69,7 @@ Views = Mapping[str, Mapping[str, Mapping[Key, RowCells]]]
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A message at a virtual time, sent ``copies`` times; without a ``topic``, to that of the simulation."""
+    """A message that is sent ``copies`` times at a virtual time. Without a ``topic``, it goes to the simulation's main topic."""
 
     at: float
     key: bytes
@@ -92,7 +92,7 @@ class Fault:
 class Plan:
     """Everything but the messages that determines a run. Times are virtual seconds.
 
-    ``failpoint_probability`` is that of a kill at each failpoint.
+    ``failpoint_probability`` says how likely a process is killed at each failpoint.
     """
 
     seed: int
@@ -388,7 +388,7 @@ class Simulation:
     # --- messages
 
     async def _send_all(self) -> None:
-        """Send all messages, those of each key in order."""
+        """Send all messages, keeping the order within each key."""
         by_key: dict[bytes, list[Message]] = {}
         for m in self.messages:
             by_key.setdefault(m.key, []).append(m)
@@ -605,4 +605,4 @@ class Simulation:
                     return
 
     async def operate(self) -> None:
-        """Do the operator's work, for which the run waits. There is none, unless a subclass has some."""
+        """Do an operator's work during the run, which waits for its end. This does nothing unless a subclass overrides it."""

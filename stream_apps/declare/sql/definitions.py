@@ -73,7 +73,7 @@ class TableWarning:
 
 
 def check_name(name: str, location: Location) -> None:
-    """Raise a `PipelineError` for a name that could be one of those that plans use."""
+    """Raise a `PipelineError` for a name that could clash with the internal names of plans."""
     if name.startswith("__"):
         location.refuse(f"the name {name} is reserved, like all that begin with two underscores", "rename it")
 
@@ -100,7 +100,7 @@ class SqlColumn:
     """A column of a table or view. ``type`` is spelled as DuckDB prints it, such as ``DECIMAL(12,2)``.
 
     ``per_second`` is the unit in which a topic that is declared in Python stores a time. Times are rounded to
-    ``time_digits`` after the second. Records and stored rows may have it under one of its ``former_names``.
+    ``time_digits`` after the second. Records and stored rows may have it under one of its ``old_names``.
     If it ``is_arrival_time``, its value is the broker's timestamp of the record, whatever the sender has written.
     """
 
@@ -111,13 +111,13 @@ class SqlColumn:
     per_second: int | None = field(default=None, compare=False, repr=False)
     default: ColumnDefault | None = field(default=None, repr=False, kw_only=True)
     time_digits: int | None = field(default=None, repr=False, kw_only=True)
-    former_names: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
+    old_names: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
     is_arrival_time: bool = field(default=False, repr=False, kw_only=True)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Its name, and then the former ones."""
-        return self.name, *self.former_names
+        """Its name, and then the old ones."""
+        return self.name, *self.old_names
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ class ColumnRename:
     """An entry of the option ``renamed_from``."""
 
     name: str
-    former_name: str
+    old_name: str
     location: Location = field(default=Location(), compare=False, repr=False)
 
 
@@ -204,12 +204,12 @@ class SqlTable:
 
     @property
     def new_names(self) -> dict[str, str]:
-        """The names of its renamed columns, by their former names."""
-        return {former_name: column.name for column in self.columns for former_name in column.former_names}
+        """The names of its renamed columns, by their old names."""
+        return {old_name: column.name for column in self.columns for old_name in column.old_names}
 
     @property
     def version_beyond_key(self) -> tuple[str, ...]:
-        """The columns of the version that a tombstone lacks. It has those of the primary key."""
+        """The columns of the version that a tombstone lacks. It only has the columns of the primary key."""
         return tuple(name for name in self.version if name not in self.primary_key)
 
     @property
@@ -247,7 +247,7 @@ class View:
     Attributes:
         column_names: of a saved query, the names of its first columns.
         written: the user's text, if planning has replaced ``select`` by plain SQL.
-        macros: those that planning has expanded in it.
+        macros: the macros that planning has expanded in it.
         former_text: ``select`` and ``location`` for the planner's versions before 6, if these choose another order of rows.
         key: the columns by which its table is partitioned; None derives them.
         location: where ``select`` begins.
@@ -255,8 +255,9 @@ class View:
         retention_ms: rows leave its table so long after their time; 0 keeps them.
         order: the columns by which each partition of its table is sorted, with their directions.
         bucket: the span of time that a partition covers; None derives it.
-        renames: its table may have columns under former names, whose values frozen rows keep.
+        renames: its table may have columns under old names, whose values frozen rows keep.
         zone: the time zone in which its readers take and show times by default.
+        lag_ms: how long a change may wait for its next refresh; 0 refreshes it as often as possible. It is no part of any digest.
         on_expiry: None if it must be exact without keeping expired events.
         functions: the Python functions that it may call. The planner sets them.
     """
@@ -279,6 +280,7 @@ class View:
     on_expiry: OnExpiry | None = field(default=None, kw_only=True)
     on_expiry_location: Location = field(default=Location(), kw_only=True, compare=False, repr=False)
     zone: str | None = field(default=None, kw_only=True, repr=False)
+    lag_ms: int = field(default=0, kw_only=True, repr=False)
     is_materialized: bool = field(default=True, kw_only=True)
     column_names: tuple[str, ...] = field(default=(), kw_only=True)
     written: str = field(default="", kw_only=True, compare=False, repr=False)
@@ -347,7 +349,10 @@ class MacroParameter:
 
 @dataclass(frozen=True, slots=True)
 class MacroForm:
-    """Some parameters, and the body of a macro for them: ``select`` is that of a table macro, or selects the expression."""
+    """One form of a macro: its parameters and its body.
+
+    ``select`` is the query of a table macro, or else selects the expression.
+    """
 
     parameters: tuple[MacroParameter, ...]
     select: str

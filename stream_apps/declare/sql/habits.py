@@ -77,6 +77,7 @@ OPTION_HABITS = {
     r"timestamp|event_time|rowtime": "write time = '…'",
     r"watermark|lateness|grace": _NO_WATERMARK,
     r"retention.+|ttl": "write retention = '90 days'; how long Kafka keeps records is a setting",
+    r"target_lag|refresh(_interval|_every)?|freshness": "give a view lag = '30 seconds'",
     r"partitions|replicas": "remove it: that is a setting",
     r"(order|sort|cluster)(ed|ing)?_?(by|order|key)|sort|clustering": "give a view order = 'a DESC, b'",
     r"fillfactor|oids|(toast\.)?autovacuum_.*": "remove it: that is how PostgreSQL stores a table",

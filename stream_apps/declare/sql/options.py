@@ -46,11 +46,11 @@ class Option:
             self.location.refuse(f"{self.name} has a name twice", "remove one")
         return names
 
-    def read_duration(self) -> int:
+    def read_duration(self, example: str = "90 days") -> int:
         """Return the milliseconds in a text like ``'90 days'``. Months and years count with their greatest length."""
         match = _DURATION.fullmatch(self.value.strip().lower()) if isinstance(self.value, str) else None
         if match is None or not int(match[1]):
-            hint = f"write a positive whole number and a unit from seconds to years, as in {self.name} = '90 days'"
+            hint = f"write a positive whole number and a unit from seconds to years, as in {self.name} = '{example}'"
             self.location.refuse(f"{self.name} is {self.value!r}", hint)
         return int(match[1]) * _UNITS_MS[match[2]]
 

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from typing import Literal
 from zoneinfo import available_timezones
 
 from fluvial.base.formats.durations import DAY_MS
@@ -16,7 +17,6 @@ from fluvial.stream_apps.declare.sql.definitions import (
 )
 from fluvial.stream_apps.declare.sql.grammar import check_syntax
 from fluvial.stream_apps.declare.sql.habits import STATEMENT_HABITS, refuse_habit
-from fluvial.stream_apps.declare.sql.layout_options import read_bucket, read_order
 from fluvial.stream_apps.declare.sql.macros import NEXT_STATEMENTS, change_texts, read_macro
 from fluvial.stream_apps.declare.sql.options import Option, read_options, suggest_name
 from fluvial.stream_apps.declare.sql.renames import RENAMED_FROM, read_renames
@@ -32,6 +32,7 @@ _VIEW_OPTIONS = (
     "bucket",
     "retention",
     "on_expiry",
+    "lag",
     "zone",
     RENAMED_FROM,
     "alert",
@@ -40,6 +41,15 @@ _VIEW_OPTIONS = (
 _SEVERITIES = ("info", "warning", "critical")
 # Cassandra's greatest time to live.
 _MAX_RETENTION_DAYS = 20 * 365
+_BUCKETS: tuple[Literal["none", "day", "month", "year"], ...] = ("none", "day", "month", "year")
+_ORDER_HINT = "give columns of the view, as in order = 'score DESC, name', and compute expressions in its SELECT"
+_ORDER_ITEM = re.compile(
+    r"""\s* (?: "(?P<quoted> (?:[^"]|"")+ )" | (?P<plain> \w[\w$]* ) )
+        (?: \s+ (?P<direction> asc|desc ) )?
+        (?: \s+ nulls \s+ (?P<nulls> first|last ) )?
+        \s* (?: ,(?!\s*\Z) | \Z )""",
+    re.IGNORECASE | re.VERBOSE,
+)
 
 
 def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View], list[Macro]]:
@@ -104,13 +114,15 @@ def _read_view(cursor: Cursor, name: Token) -> View:
             time.location.refuse(f"time is {time.value!r}", "give one column of the view")
         view = replace(view, time=names[0], time_location=time.location)
     if order := options.get("order"):
-        view = replace(view, order=read_order(order), order_location=order.location)
+        view = replace(view, order=_read_order(order), order_location=order.location)
     if bucket := options.get("bucket"):
-        view = replace(view, bucket=read_bucket(bucket), bucket_location=bucket.location)
+        view = replace(view, bucket=_read_bucket(bucket), bucket_location=bucket.location)
     if retention := options.get("retention"):
         view = replace(view, retention_ms=_read_retention(retention, view), retention_location=retention.location)
     if on_expiry := options.get("on_expiry"):
         view = replace(view, on_expiry=_read_on_expiry(on_expiry), on_expiry_location=on_expiry.location)
+    if lag := options.get("lag"):
+        view = replace(view, lag_ms=_read_lag(lag, view))
     if zone := options.get("zone"):
         if zone.value not in available_timezones():
             zone.location.refuse(f"zone is {zone.value!r}", "give an IANA name, as in zone = 'Europe/Berlin'")
@@ -165,6 +177,16 @@ def _read_retention(option: Option, view: View) -> int:
     return retention_ms
 
 
+def _read_lag(option: Option, view: View) -> int:
+    lag_ms = option.read_duration(example="30 seconds")
+    if lag_ms > DAY_MS:
+        option.location.refuse(f"lag is {option.value!r}, which is more than a day", "shorten it")
+    if view.alert:
+        hint = "remove it; to fire only after some time, add a condition such as since < now() - INTERVAL 5 MINUTE"
+        option.location.refuse("an alert has no lag, because it would miss a row that comes and goes meanwhile", hint)
+    return lag_ms
+
+
 def _read_on_expiry(option: Option) -> OnExpiry:
     choices: dict[str, OnExpiry] = {"freeze": "freeze", "keep": "keep"}
     if (choice := choices.get(str(option.value).lower())) is None:
@@ -195,3 +217,31 @@ def _read_alert(options: dict[str, Option]) -> ViewAlert | None:
         if not isinstance(option.value, str):
             option.location.refuse(f"{option.name} is {option.value!r}", "give the name of a column of the view")
     return ViewAlert(location=alert.location, **{option.name: option.value for option in details})
+
+
+def _read_order(option: Option) -> tuple[tuple[str, Literal["asc", "desc"]], ...]:
+    """Return the names and directions in ``'a DESC, "b c"'`` or ``['a DESC', 'b']``."""
+    text = option.value
+    if isinstance(text, tuple) and all(isinstance(item, str) for item in text):
+        text = ", ".join(text)
+    items = list(_ORDER_ITEM.finditer(text)) if isinstance(text, str) else []
+    if not items or "".join(item[0] for item in items) != text:
+        option.location.refuse(f"order is {option.value!r}", _ORDER_HINT)
+    order: list[tuple[str, Literal["asc", "desc"]]] = []
+    for item in items:
+        name = item["plain"] or item["quoted"].replace('""', '"')
+        if (item["nulls"] or "").lower() == "first":
+            hint = f"select {name} IS NULL as a column, and order by that first"
+            option.location.refuse("in the order of a table, nulls always come last", hint)
+        if any(name.lower() == other.lower() for other, _ in order):
+            option.location.refuse(f"order has {name} twice", "remove one")
+        order.append((name, "desc" if (item["direction"] or "").lower() == "desc" else "asc"))
+    return tuple(order)
+
+
+def _read_bucket(option: Option) -> Literal["none", "day", "month", "year"]:
+    """Return the name of a bucket."""
+    bucket = next((name for name in _BUCKETS if name == str(option.value).lower()), None)
+    if bucket is None:
+        option.location.refuse(f"bucket is {option.value!r}", "write bucket = 'none', 'day', 'month' or 'year'")
+    return bucket

@@ -146,6 +146,10 @@ class ViewStep(Step):
     def upstream_names(self) -> tuple[str, ...]:
         return tuple(view.name for view in self.view.upstream)
 
+    @property
+    def lag_ms(self) -> int:
+        return self.view.declared.lag_ms
+
     def choose_operator(self) -> str:
         return (
             self.operator

@@ -96,6 +96,10 @@ class Aligner:
         """Return whether the next changes of a sender must wait."""
         return sender in self._queues
 
+    def count_entries(self, sender: Sender) -> int:
+        """Return how many barriers, purges and batches of changes of a sender wait."""
+        return len(self._queues.get(sender, ()))
+
     def has_changes(self, sender: Sender) -> bool:
         """Return whether changes of a sender wait."""
         return any(isinstance(entry, Segment) for entry in self._queues.get(sender, ()))

@@ -177,6 +177,10 @@ class EpochInput:
         """Whether the table has changes that the nodes have not got."""
         return bool(self._recent) or self._aligner.has_changes(_TABLE_SENDER)
 
+    def count_scanned_entries(self) -> int:
+        """Return how many messages of the views that it reads wait for an epoch of its own."""
+        return sum(self._aligner.count_entries(Sender(number)) for number in self.view_scans)
+
     # --- input
 
     def begin_with(self, table: StoredTable) -> None:

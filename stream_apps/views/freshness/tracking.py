@@ -14,7 +14,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, ViewPosition, decode_positions
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 
-# While a view is stalled, only the oldest probes and the newest are kept.
+# While a view is stalled or rests for its lag, only so many probes are kept.
 MAX_PROBES = 16
 # After a longer time without an observation, nothing is known about what a view did meanwhile.
 MAX_OBSERVATION_GAP_MS = 45_000
@@ -60,6 +60,7 @@ class ViewFreshness:
         waiting_for: what keeps it from advancing, with the topic and the partition.
         cause: the same by the names of tables.
         waited_seconds: for how long all observations have found records on their way.
+        lag_seconds: the lag that the view declares.
     """
 
     view: str
@@ -67,6 +68,7 @@ class ViewFreshness:
     waiting_for: str | None
     cause: str | None = None
     waited_seconds: float = 0.0
+    lag_seconds: float = 0.0
 
 
 class _Wait(NamedTuple):
@@ -83,6 +85,14 @@ class _Probe:
     time_ms: int
     steps: Iterator[_Wait]
     is_exact: bool
+
+
+def _thin_out(probes: Sequence[_Probe]) -> list[_Probe]:
+    """Make room for one more, by dropping those with the closest neighbours. So the rest cover the whole wait evenly."""
+    kept = list(probes)
+    while len(kept) >= MAX_PROBES:
+        del kept[min(range(1, len(kept) - 1), key=lambda number: kept[number + 1].time_ms - kept[number - 1].time_ms)]
+    return kept
 
 
 class FreshnessTracker:
@@ -116,7 +126,7 @@ class FreshnessTracker:
             self.freshness = self._describe(self.freshness.complete_through, obstacle)
             return
         self._update_positions()
-        probes = self._probes[: MAX_PROBES - 1]
+        probes = _thin_out(self._probes)
         if all(probe.is_exact for probe in probes) and (epoch := self._find_published_epoch()):
             probes.append(_Probe(epoch, self._await_sinks(), is_exact=False))
         probes.append(_Probe(offsets.time_ms, self._follow_records(), is_exact=True))
@@ -133,7 +143,8 @@ class FreshnessTracker:
         if wait is None:
             return ViewFreshness(self._view.name, complete_through, None)
         waited_seconds = (self._offsets.time_ms - self._waiting_since_ms) / 1000
-        return ViewFreshness(self._view.name, complete_through, wait.waiting_for, wait.cause, waited_seconds)
+        lag_seconds = self._view.declared.lag_ms / 1000
+        return ViewFreshness(self._view.name, complete_through, *wait, waited_seconds, lag_seconds)
 
     def _update_positions(self) -> None:
         """While it is the turn of other views, the last position remains a lower bound."""
@@ -217,7 +228,7 @@ class FreshnessTracker:
         if not view.table_topics or any(table.topic in self._offsets.copiers for table in view.tables.values()):
             return 0
         has_shuffle = SHUFFLE in view.topics
-        if view.division.is_routed and not has_shuffle:
+        if view.division.is_routed and not view.has_barriers:
             return 0  # its marks overtake the records that wait for the router
         positions = self._list_positions([view.shuffle_topic] if has_shuffle else view.topics.values())
         unfinished = (position.epoch for at, position in positions if has_shuffle or position.published_before < at.end)

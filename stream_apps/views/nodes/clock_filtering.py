@@ -1,11 +1,13 @@
 """Runs a `ClockFilter`: each advance of the clock starts a sweep."""
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Self
 
 import numpy as np
 import pyarrow as pa
 
+from fluvial.base.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN, ClockFilter
 from fluvial.stream_apps.views.nodes.logical_partitions import NodeLogicalPartitions
@@ -19,6 +21,9 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # How far it looks ahead for due rows. A bound need not be invertible, so it is computed for each of these times.
 LOOK_AHEAD_MS = (0, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)
+# `find_next_change` divides a span into so many steps, and then the first step with due rows, until that is short enough.
+SEARCH_STEPS = 64
+SEARCH_PRECISION_MS = 500
 # Before the first epoch. No row passes, so a backlog does not pass on its history only to remove it again.
 _NO_TIME = 0
 
@@ -105,11 +110,29 @@ class ClockFilterRunner(NodeRunner):
     def _compute_bounds(self, time_ms: int) -> pa.Table:
         """Return the bounds at each time of `LOOK_AHEAD_MS` after one."""
         if time_ms not in self._bounds:
-            node = self._node
-            times = pa.array(1_000 * (time_ms + np.array(LOOK_AHEAD_MS)), pa.timestamp("us", "UTC"))
-            query = f"SELECT {select_list(node.bounds, self._types)} FROM __input0"
-            self._bounds[time_ms] = self._workspace.run(query, [pa.table({node.clock: times})], self._types)
+            self._bounds[time_ms] = self._query_bounds(time_ms + np.array(LOOK_AHEAD_MS))
         return self._bounds[time_ms]
+
+    def _query_bounds(self, times_ms: I64) -> pa.Table:
+        times = pa.array(1_000 * times_ms, pa.timestamp("us", "UTC"))
+        query = f"SELECT {select_list(self._node.bounds, self._types)} FROM __input0"
+        return self._workspace.run(query, [pa.table({self._node.clock: times})], self._types)
+
+    def find_next_change(self, within_ms: int) -> float:
+        """Return a time at which the first stored row has just become due; infinity if none is due within a span."""
+        if self.status.is_dirty or self._clock.time_ms == _NO_TIME:
+            return _NO_TIME
+        due_ms = math.inf
+        begin_ms = self._clock.time_ms
+        span_ms = within_ms
+        while span_ms > SEARCH_PRECISION_MS:
+            span_ms = -(-span_ms // SEARCH_STEPS)
+            regions, steps = find_crossed(self._query_bounds(begin_ms + span_ms * np.arange(SEARCH_STEPS + 1)))
+            if not len(due_steps := steps[self._store.count(regions) > 0]):
+                break
+            begin_ms += span_ms * int(due_steps.min())
+            due_ms = begin_ms + span_ms
+        return due_ms
 
     def _find_due_time(self) -> int:
         """Return the last time ahead through which no row is due. So epochs come closer together as that time approaches."""

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from fluvial.base.formats.row_versions import MAX_OFFSET
 from fluvial.stream_apps.plan.views.step import ViewStep
+from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import AlertMark, add_mark, refresh_mark, with_memory_limit
 from fluvial.stream_apps.views.runtime.progress import ViewProgress
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
@@ -27,6 +28,8 @@ class MarkRequests:
         self._timer = Flush(FlushReason.TIMER, -math.inf)
         # The names of the runners that need a mark, as of the last `review`.
         self._due_names: set[str] = set()
+        # The result of `_find_rows_due`, and the number of refreshes after which it was found.
+        self._rows_due = (0.0, 0)
 
     def review(self, runners: Sequence[ViewRunner], dirty: Sequence[ViewRunner], newest_event_ms: int) -> ViewProgress:
         """Find out which of the view's runners need a mark, and return its progress."""
@@ -37,6 +40,7 @@ class MarkRequests:
         if own_has_work or self._needs_alert_mark(own):
             due.append(own)
         self._due_names = {runner.view.name for runner in due}
+        clock_due_ms = min(runner.dataflow.status.clock_due_ms for runner in runners)
         return ViewProgress(
             view=self._step.view,
             place=self._step.place,
@@ -47,10 +51,12 @@ class MarkRequests:
             is_bystander=all(runner is not own and runner.input.is_in_epoch for runner in dirty),
             needs_mark=bool(due),
             rest_seconds=max(map(_choose_rest, runners)),
-            clock_due_ms=min(runner.dataflow.status.clock_due_ms for runner in runners),
+            clock_due_ms=clock_due_ms,
+            rows_due_ms=max(clock_due_ms, self._find_rows_due(runners)),
             newest_change_ms=max(newest_event_ms, *(runner.input.newest_change_ms for runner in runners)),
             awaited_ms=max(runner.input.awaited_ms for runner in runners),
             newest_scanned_epoch=max((runner.input.newest_epoch for runner in scanned), default=0),
+            scanned_entries=own.input.count_scanned_entries(),
             last_barrier=own.input.last_barrier,
             newest_epoch=own.input.newest_epoch,
             finished_epoch=own.input.finished_epoch,
@@ -58,6 +64,19 @@ class MarkRequests:
             refreshes=sum(runner.refreshes for runner in (own, *continuing)),
             published_before=min((runner.published_before for runner in dirty), default=0),
         )
+
+    def _find_rows_due(self, runners: Sequence[ViewRunner]) -> float:
+        """Return when the clock next changes a row of a view with a lag, or an earlier time. It is searched once per epoch."""
+        view = self._step.view
+        if not view.declared.lag_ms or not view.has_clock:
+            return 0.0
+        due_ms, searched_after = self._rows_due
+        refreshes = sum(runner.refreshes for runner in runners)
+        if refreshes != searched_after and not any(runner.input.is_in_epoch for runner in runners):
+            clocks = (clock for runner in runners for clock in runner.list_clock_filters())
+            due_ms = min((clock.find_next_change(view.declared.lag_ms) for clock in clocks), default=math.inf)
+            self._rows_due = (due_ms, refreshes)
+        return due_ms
 
     def list_unpublished_offsets(self, runners: Sequence[ViewRunner]) -> list[int]:
         """Return from which offsets on rows or alerts wait for a refresh."""
@@ -82,9 +101,11 @@ class MarkRequests:
         return [runner for runner in runners if runner.view.name in self._due_names and not runner.awaits_mark]
 
     def _is_rested(self, runner: ViewRunner) -> bool:
-        """Return whether the timer has fired since its last mark, and late enough for the cost of its last refresh."""
-        if not self._timer.starts_epochs and runner.input.is_local and not can_continue(runner):
-            return False
+        """Return whether the timer has fired since its last mark, and late enough for its lag and its last refresh."""
+        if runner.input.is_local and not can_continue(runner):
+            recent_times = self._timer.recent_times.get(self._step.view.name, ())
+            if not self._timer.starts_epochs or time_of(runner.input.finished_epoch) in recent_times:
+                return False
         return self._timer.now > runner.marked_at + (_choose_rest(runner) if self._timer.measures_costs else 0.0)
 
     def _needs_memory_mark(self, runner: ViewRunner) -> bool:

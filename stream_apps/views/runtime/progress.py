@@ -8,6 +8,7 @@ from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import ViewStep
 from fluvial.stream_apps.views.freshness.positions import ViewPosition
+from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.messages.marks import EpochMark
@@ -27,8 +28,10 @@ class ViewProgress:
         needs_mark: whether it can continue with a mark of its own, and so does not wait for a barrier.
         rest_seconds: how far apart its refreshes should be, by the cost of the last.
         clock_due_ms: from when it needs an epoch even without changes; infinite without a clock.
+        rows_due_ms: when the clock first changes a row. For a view with a lag, this is more exact than ``clock_due_ms``.
         newest_change_ms: the timestamp through which an epoch would have all its changes.
         newest_scanned_epoch: that of the views that it reads. Its next epoch must be later.
+        scanned_entries: how many messages of the views that it reads wait for its next epoch.
         published_before: while it is dirty, the offset before which it is not.
     """
 
@@ -42,15 +45,22 @@ class ViewProgress:
     needs_mark: bool
     rest_seconds: float
     clock_due_ms: float
+    rows_due_ms: float
     newest_change_ms: int
     awaited_ms: int
     newest_scanned_epoch: int
+    scanned_entries: int
     last_barrier: "EpochMark | None"
     newest_epoch: int
     finished_epoch: int
     left_out_epoch: int
     published_before: int
     refreshes: int
+
+    def has_finished_within(self, times: range) -> bool:
+        """Return whether its newest epoch has one of some times, and was neither given up nor left unfinished."""
+        is_finished = self.finished_epoch >= self.newest_epoch and self.finished_epoch > self.left_out_epoch
+        return is_finished and time_of(self.finished_epoch) in times
 
     def find_position(self, next_offset: int) -> ViewPosition:
         """Return what it has published, of the records before an offset."""

@@ -9,7 +9,6 @@ import numpy as np
 
 from fluvial.base.diagnostics import metrics
 from fluvial.base.formats.avro.change_fields import describe_doubt
-from fluvial.base.formats.versions import FORMAT_FIELD
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.errors import CheckpointError
 from fluvial.stream_apps.checkpoints.frozen_states import FROZEN, summarize_frozen
@@ -34,8 +33,6 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays, Flow, Operator
 
 log = logging.getLogger(__name__)
 
-# A worker that knows no deletions would bring deleted events back in a rebuild, or give new events the ids of stored ones.
-DELETIONS_CHECKPOINT_FORMAT = 6
 # The array with the JSON of `describe_routing`.
 ROUTING = "routing"
 
@@ -109,8 +106,6 @@ class TableOperator(Operator):
 
     def summarize(self) -> dict[str, Any]:
         summary: dict[str, Any] = {"history": self.table.history.to_json(), "rows": self.table.count_rows()}
-        if self.table.history.deletions or self.table.history.event_base:
-            summary[FORMAT_FIELD] = DELETIONS_CHECKPOINT_FORMAT
         if self.table.doubts:
             summary["doubts"] = self.table.doubts
         if digests := sorted({name.partition(".")[0] for name in self.rescued_states}):

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple, Self, cast
 import numpy as np
 
 from fluvial.base.diagnostics import metrics
-from fluvial.base.formats.versions import FORMAT_FIELD
 from fluvial.errors import ViewMemoryError
 from fluvial.stream_apps.checkpoints.frozen_states import summarize_frozen
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
@@ -45,8 +44,6 @@ from fluvial.stream_apps.worker.shared_state import SOURCE, SOURCE_HISTORY
 from fluvial.stream_apps.worker.spare_thread import read_cpu_seconds
 from fluvial.stream_apps.worker.usage import PartitionUsage, Usage, ViewMeter
 
-# Earlier releases would misread the barriers that follow such a checkpoint, its plan, or the recipients of its runners.
-VIEW_CHECKPOINT_FORMAT = 5
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
 
 
@@ -387,8 +384,6 @@ class ViewOperator(Operator):
         if self.table is not None and self.table.history.horizon_ms:
             states = dict(item for runner in self.runners for item in runner.expiry.describe_frozen().items())
             summary |= summarize_frozen(self.table.history.horizon_ms, states)
-        if self.progress.has_barriers or self.view.sorts_backlogs:
-            summary[FORMAT_FIELD] = VIEW_CHECKPOINT_FORMAT
         if self.view.id_key is not None:
             summary |= {HAS_IDS_BY_KEY: True, ID_KEY: list(self.view.id_key)}
         return summary | ({CLOCK_MS: time_of(self.progress.finished_epoch)} if self.view.has_clock else {})

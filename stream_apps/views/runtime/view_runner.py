@@ -259,6 +259,11 @@ class ViewRunner:
     def _has_consistent_rows(self) -> bool:
         return not self.is_dirty
 
+    def list_clock_filters(self) -> list[ClockFilterRunner]:
+        """Return its nodes that compare rows with ``now()``."""
+        runners = (runner.unwrap() for runner in self.dataflow.runners.values())
+        return [runner for runner in runners if isinstance(runner, ClockFilterRunner)]
+
     def expect_mark(self, now: float) -> None:
         """Note that a mark is on its way, so that its other readers write none."""
         self.awaits_mark = True
@@ -562,8 +567,7 @@ class ViewRunner:
 
     def _find_frontiers(self) -> Frontiers:
         """Return the frontiers of the last finished epoch. If that was given up, the nodes may not have reached its time."""
-        runners = self.dataflow.runners.values()
-        clocks = [runner.time_ms for runner in runners if isinstance(runner, ClockFilterRunner)]
+        clocks = [clock.time_ms for clock in self.list_clock_filters()]
         return Frontiers(self.view, self.expiry.horizons, min([time_of(self.input.finished_epoch), *clocks]))
 
     def _expects_replacement(self, changes: pa.Table | None) -> bool:

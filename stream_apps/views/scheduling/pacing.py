@@ -14,6 +14,7 @@ from fluvial.base.diagnostics.housekeeping import isolated
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, era_of, number_epoch, time_of
 from fluvial.stream_apps.views.runtime.progress import ViewProgress, list_progress
+from fluvial.stream_apps.views.scheduling.lags import can_rest
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
 from fluvial.stream_apps.worker.stage import PartitionStage
@@ -219,6 +220,8 @@ class EpochPacer:
             return True
         if pace.finished_at is None:
             return now >= min(pace.advanced_at + pace.retry_seconds, pace.started_at + MAX_RETRY_SECONDS)
+        if can_rest(own, request.recent_times.get(own[0].view.name, range(0))):
+            return False
         if is_bystander:  # or two readers of a view would give each other epochs for ever
             return now >= max(pace.involved_at, pace.advanced_at) + FIRST_RETRY_SECONDS
         last_place = own[0].view.nodes[-1].traits.place

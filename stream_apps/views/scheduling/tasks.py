@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Collection, Iterable, Iterator, Set
+from dataclasses import replace
 from functools import partial
 
 from faust.types import TP
@@ -15,6 +16,7 @@ from fluvial.errors import CheckpointError, CorruptRecordBatchError
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
+from fluvial.stream_apps.views.freshness.waits import WaitWatch
 from fluvial.stream_apps.views.messages.marks import refresh_mark
 from fluvial.stream_apps.views.runtime.progress import list_positions, list_progress
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
@@ -22,14 +24,16 @@ from fluvial.stream_apps.views.scheduling.broker_clock import CLOCK_SKEW_SECONDS
 from fluvial.stream_apps.views.scheduling.cache_tasks import CacheTasks
 from fluvial.stream_apps.views.scheduling.copier_watch import POLL_SECONDS, CopierWatch, list_clock_sources
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
+from fluvial.stream_apps.views.scheduling.lags import Lags
 from fluvial.stream_apps.views.scheduling.open_transactions import OpenTransactions
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer, collect_generations
 from fluvial.stream_apps.views.scheduling.rounds import Round
+from fluvial.stream_apps.views.scheduling.sink_watch import BACKPRESSURE_LAG_MS, SinkWatch
 from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.worker.app import Worker
 from fluvial.stream_apps.worker.batches.fetch_sizes import FETCH_BYTES
 from fluvial.stream_apps.worker.extensions import PublisherLimits, WorkerExtension
-from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.worker.operators.flush import FlushReason
 from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.stream_apps.worker.stage import PartitionStage
@@ -47,16 +51,20 @@ BATCH_DELAY_SECONDS = 0.15
 FLUSH_SECONDS = 0.18
 # How often views are flushed without spare time.
 BUSY_FLUSH_SECONDS = 1.0
+# How often a worker with resting views asks Kafka whether someone waits for them.
+WAIT_POLL_SECONDS = 0.5
 _COPIER_TASK = "copiers"
 _NO_MARKS = "views are not refreshed, or events do not expire"
 _LATE_COMMITS = "the events of a transaction may appear one commit late"
 _UNKNOWN_COPIER = "views with now() wait until the progress of the copier is known"
+_UNKNOWN_WAITS = "a wait for a view may take as long as its lag"
+_UNKNOWN_SINKS = "views are not refreshed less often while their sinks are behind"
 
 
 class ViewTasks(WorkerExtension):
-    """Writes the marks and barriers of views, and reports their positions."""
+    """Writes the marks and barriers of views, and reports their positions. ``sink_group`` is that of their sinks."""
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: Worker, sink_group: str = "") -> None:
         self._context = context = worker.context
         self._flusher = worker.flusher
         self._publish_and_wait = worker.publishers.publish_and_wait
@@ -68,6 +76,10 @@ class ViewTasks(WorkerExtension):
         self._started_ms = int(1000 * context.clients.sql_clock())
         self._broker_clock = BrokerClock(context.clients.clock, context.clients.sql_clock)
         self._transactions = OpenTransactions()
+        self._lags = Lags(context.clients.clock)
+        self._waits = WaitWatch(context.kafka, context.factory.settings.group, context.clients.clock)
+        self._sinks = SinkWatch(context.kafka, sink_group, context.clients.clock)
+        self._has_new_batches = False
         self._round = Round()
         self._is_round_overdue = False
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
@@ -76,6 +88,9 @@ class ViewTasks(WorkerExtension):
         context.tasks.repeat("marks", BUSY_FLUSH_SECONDS, self._write_marks, _NO_MARKS)
         context.tasks.repeat("transactions", BUSY_FLUSH_SECONDS, self._mark_in_advance, _LATE_COMMITS)
         context.tasks.repeat(_COPIER_TASK, POLL_SECONDS, self._poll_copiers, _UNKNOWN_COPIER)
+        context.tasks.repeat("waits", WAIT_POLL_SECONDS, self._poll_waits, _UNKNOWN_WAITS)
+        if sink_group:
+            context.tasks.repeat("sinks", POLL_SECONDS, self._poll_sinks, _UNKNOWN_SINKS)
         self._cache_tasks = CacheTasks(worker)
         worker.app.standby_hint = "raise worker.parallelism and run `fluvial apply`"
         worker.app.early_commit.burst = VIEW_COMMIT_BURST
@@ -118,7 +133,8 @@ class ViewTasks(WorkerExtension):
     def on_batch(self, state: PartitionState) -> None:
         self._note_positions(state)
         self._cache_tasks.on_batch()
-        if _has_live_dirty_views(state.stage):
+        self._has_new_batches = True
+        if self._needs_early_flush(state.stage):
             self._early_flush.fire()
         elif state.stage.plan.views and not state.stage.is_backlog and self._context.is_live:
             # Readers wait for the positions, which count when Kafka has the output.
@@ -177,9 +193,12 @@ class ViewTasks(WorkerExtension):
         ledger = await self._flusher.flush_at_end(state)
         return any(ledger.get(view.name, {}).get("holds_rows") for view in state.stage.plan.views)
 
+    def _needs_early_flush(self, stage: PartitionStage) -> bool:
+        return not stage.is_backlog and self._context.needs_refresh(stage)
+
     async def _flush_early(self) -> None:
         context = self._context
-        states = [state for state in context.list_states() if _has_live_dirty_views(state.stage)]
+        states = [state for state in context.list_states() if self._needs_early_flush(state.stage)]
         if not (states or self._is_clock_due_soon()) or not context.is_following:
             return
         self._early_flush.fire()  # until they are clean: an expensive view lets some flushes pass
@@ -193,6 +212,7 @@ class ViewTasks(WorkerExtension):
         if not context.is_following:
             return
         now = context.clients.clock()
+        self._review_lags()
         starts_round = self._round.has_ended(context.list_states(), now)
         self._is_round_overdue = not starts_round and now >= self._round.started_at + BUSY_FLUSH_SECONDS / 2
         if starts_round:
@@ -224,7 +244,7 @@ class ViewTasks(WorkerExtension):
 
     def _list_barriers(self, reason: FlushReason) -> list[EncodedRecords]:
         clients = self._context.clients
-        request = Flush(reason, clients.clock(), clients.measures_costs)
+        request = replace(self._context.create_timer_flush(), reason=reason)
         earliest_ms = self._broker_clock.read_ms()
         waiting_views: set[str] = set()
         if reason is not FlushReason.TIMER:  # a bounded run has not copied what came later, and must end
@@ -259,7 +279,7 @@ class ViewTasks(WorkerExtension):
             context.start_visit(context.list_states()[0], lambda _: self._publish(marks))
 
     def _list_advance_barriers(self, topics: Set[str], now: float) -> list[EncodedRecords]:
-        waiting_views = self._copiers.list_waiting_views(self._list_clock_views())
+        waiting_views = self._copiers.list_waiting_views(self._list_clock_views()) | self._lags.resting_views
         progresses = [
             progress
             for progress in list_progress(self._context.stages.values())
@@ -273,7 +293,12 @@ class ViewTasks(WorkerExtension):
         """Yield the refresh marks for the views without barriers. In a task topic, no transaction hides their marks."""
         for stage in self._context.stages.values():
             plan = stage.plan
-            local_views = [progress for progress in list_progress([stage]) if not progress.has_barriers]
+            local_views = [
+                progress
+                for progress in list_progress([stage])
+                if not progress.has_barriers
+                if not progress.has_finished_within(self._lags.recent_times.get(progress.view.name, range(0)))
+            ]
             if local_views and (plan.topic, stage.partition) in places:
                 generations = collect_generations(local_views)[plan.topic]
                 yield EncodedRecords(plan.topic, [refresh_mark(plan, stage.partition, generations)])
@@ -284,12 +309,47 @@ class ViewTasks(WorkerExtension):
     def _is_clock_due_soon(self) -> bool:
         """Return whether a view needs an epoch before the next timer."""
         soon_ms = 1000 * (self._context.clients.sql_clock() - CLOCK_SKEW_SECONDS + BUSY_FLUSH_SECONDS)
-        return any(progress.clock_due_ms <= soon_ms for progress in list_progress(self._context.stages.values()))
+        progresses = list_progress(self._context.stages.values())
+        return any(one.clock_due_ms <= soon_ms and one.view.name not in self._lags.resting_views for one in progresses)
 
     async def _poll_copiers(self) -> None:
         if sources := list_clock_sources(self._list_clock_views()):
             await asyncio.to_thread(self._copiers.poll, sources)
 
+    # --- lags
 
-def _has_live_dirty_views(stage: PartitionStage) -> bool:
-    return not stage.is_backlog and any(branch.operator.dirty_since_ms is not None for branch in stage.branches)
+    def _review_lags(self) -> None:
+        context = self._context
+        states = context.list_states()
+        self._lags.review(
+            list_progress(state.stage for state in states),
+            self._choose_lag_ms,
+            self._broker_clock.read_ms(),
+            has_unread_records=any(state.lock.locked() or state.stage.is_backlog for state in states),
+        )
+        context.recent_times = self._lags.recent_times
+        context.resting_views = self._lags.resting_views
+
+    def _choose_lag_ms(self, view: PlannedView) -> int:
+        """Return the lag that applies to a view now. Alerts have none, nor has a view that `fluvial apply` is changing."""
+        rebuild = self._context.factory.deployment.rebuilds.get(view.name)
+        if view.declared.alert or (rebuild is not None and rebuild.is_unfinished):
+            return 0
+        lag_ms = 0 if self._waits.is_awaited(view.result_topic) else view.declared.lag_ms
+        # This one does not prolong a wait, which cannot end before the sink has caught up.
+        return max(lag_ms, BACKPRESSURE_LAG_MS) if view.result_topic in self._sinks.slow_topics else lag_ms
+
+    async def _poll_waits(self) -> None:
+        progresses = list_progress(self._context.stages.values())
+        topics = {one.view.result_topic for one in progresses if one.is_dirty and one.view.declared.lag_ms}
+        if topics and self._context.is_following:
+            await asyncio.to_thread(self._waits.poll, sorted(topics))
+            if any(map(self._waits.is_awaited, topics)):
+                self._review_lags()
+                self._early_flush.fire()
+
+    async def _poll_sinks(self) -> None:
+        has_traffic, self._has_new_batches = self._has_new_batches, False
+        if (has_traffic or self._sinks.slow_topics) and self._context.is_following:
+            topics = {view.result_topic for plan in self._context.factory.plans.values() for view in plan.views}
+            await asyncio.to_thread(self._sinks.poll, topics)

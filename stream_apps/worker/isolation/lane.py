@@ -25,7 +25,6 @@ from fluvial.stream_apps.worker.isolation.catch_up import RecentBatches, choose_
 from fluvial.stream_apps.worker.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.worker.isolation.suspended import Pause, can_pause
 from fluvial.stream_apps.worker.isolation.suspending import restore_suspended, resume
-from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.stream_apps.worker.spare_thread import offer_threads
@@ -157,8 +156,7 @@ class Lane:
     async def write_marks(self) -> None:
         """Let its views ask for the refreshes that are due."""
         if self._stage is not None and not self.has_ended and not self._main_stage.is_backlog:
-            clients = self._context.clients
-            output = self._stage.flush(Flush(FlushReason.TIMER, clients.clock(), clients.measures_costs))
+            output = self._stage.flush(self._context.create_timer_flush())
             await self._publish(self._path.encode(self._stage, output))
 
     async def return_views(self) -> None:

@@ -3,7 +3,8 @@
 A flush publishes no rows itself. It writes a mark into the log, and the rows follow when that is read.
 """
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 
@@ -26,3 +27,5 @@ class Flush:
     measures_costs: bool = True
     #: If not, views only continue the work that they have begun.
     starts_epochs: bool = True
+    #: By the name of each view with a lag: if its last epoch has one of these times, the timer begins no further one.
+    recent_times: Mapping[str, range] = field(default_factory=dict)

@@ -5,7 +5,6 @@ import math
 from fluvial.base.transport.commit_notes import NO_CHECKPOINT
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.stream_apps.worker.context import WorkerContext
-from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.tasks.checkpoint_writer import AWAITED_SHARE, CheckpointWriter
 
 POLL_SECONDS = 0.1
@@ -39,13 +38,10 @@ class EarlyCheckpoints:
         self._poll.fire()
         states = context.list_states()
         has_advanced = any(state.checkpointed != state.stage.next_offset for state in states)
-        if has_advanced and context.is_following and all(_is_idle(state.stage) for state in states):
+        is_busy = any(state.stage.is_backlog or context.needs_refresh(state.stage) for state in states)
+        if has_advanced and context.is_following and not is_busy:
             await self._writer.write_if_due(AWAITED_SHARE)
 
 
 def _list_running_rebuilds(deployment: DeploymentRecord) -> set[tuple[str, int]]:
     return {(name, rebuild.raised_by) for name, rebuild in deployment.rebuilds.items() if rebuild.status == "log"}
-
-
-def _is_idle(stage: PartitionStage) -> bool:
-    return not stage.is_backlog and all(branch.operator.dirty_since_ms is None for branch in stage.branches)

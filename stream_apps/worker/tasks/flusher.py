@@ -36,8 +36,8 @@ class Flusher:
             stage = state.stage  # a reload may have replaced it meanwhile
             if stage.has_restored_copies:
                 await self._path.threads.run(self._join_views, stage)
-            now = state.flushed_at = self._context.clients.clock()
-            request = Flush(FlushReason.TIMER, now, self._context.clients.measures_costs, starts_epochs)
+            request = self._context.create_timer_flush(starts_epochs=starts_epochs)
+            state.flushed_at = request.now
             if deliveries := await self._path.publishers.publish(self._path.encode(stage, stage.flush(request))):
                 start_task(self._context.stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
 

@@ -297,6 +297,7 @@ class SimulatedDeployment(Simulation):
     def _create_clients(self) -> Clients:
         return replace(
             self._clients(None),
+            omitted_tasks=self._clients(None).omitted_tasks - {"waits"},
             sleep=blocking.sleep_in_any_thread,
             app=self._new_app,
             publisher=self._new_publisher,

@@ -361,7 +361,7 @@ class ViewTrial(Trial):
         observer = FreshnessObserver(self.settings, self.catalog, self.catalog.views)
 
         def are_up_to_date() -> bool:
-            observer.observe()
+            observer.observe([view.name for view in self.catalog.views])
             return observer.find_stale((view.name for view in self.catalog.views), 0) is None
 
         return are_up_to_date

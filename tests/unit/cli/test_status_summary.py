@@ -51,6 +51,15 @@ def with_waiting_view(cause, waited_seconds):
     return replace(HEALTHY, freshness=(waiting, *HEALTHY.freshness[1:]))
 
 
+@pytest.mark.parametrize("complete_through", [NOW - 290_000, None], ids=["known", "unknown"])
+@pytest.mark.parametrize(("lag_seconds", "is_late"), [(300, False), (30, True)])
+def test_a_view_is_only_late_after_its_lag(complete_through, lag_seconds, is_late):
+    waiting = ViewFreshness("view_00", complete_through, "the worker", "the worker", 290, lag_seconds)
+    status = replace(HEALTHY, freshness=(waiting, *HEALTHY.freshness[1:]))
+    assert bool(list_problems(status)) == is_late
+    assert not is_undecided(status)
+
+
 @pytest.mark.parametrize("paused_views", [0, 1, 5, 30])
 def test_it_fits_a_screen_and_begins_with_the_verdict(paused_views):
     paused = tuple(PausedView(name, (f"{SHUFFLE}[0]",), f"{name} has no room; " * 4) for name in NAMES[:paused_views])

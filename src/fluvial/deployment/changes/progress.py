@@ -20,6 +20,7 @@ from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep
+from fluvial.stream_apps.views.freshness.waits import WaitAnnouncer
 from fluvial.stream_apps.views.routing.positions import count_unrouted
 from fluvial.stream_apps.worker.usage import count_changed_rows
 
@@ -62,6 +63,8 @@ class RebuildProgress:
         self._settings = settings
         self._deployment = deployment
         self._rounds = _list_rounds(steps)
+        self._views = [step for step in steps if isinstance(step, PlannedView)]
+        self._announcer = WaitAnnouncer(settings)
         tables = [step.table for step in steps if isinstance(step, TableStep)]
         tables += [table for step in steps if isinstance(step, PlannedView) for table in step.tables.values()]
         # By task topic, until their routers have passed the present ends.
@@ -91,6 +94,7 @@ class RebuildProgress:
         """
         backlog = self._find_backlog()
         if backlog is not None:
+            self._announcer.announce(self._views)
             self._require_no_pause(backlog)
         return backlog
 

@@ -40,7 +40,9 @@ def _choose_state(status: DeploymentStatus, freshness: ViewFreshness) -> ViewSta
     has_stopped_worker = any(group.role == "worker" and not group.members for group in status.groups)
     has_stopped_service = any(not group.members for group in status.groups)
     has_paused_input = any(name in one.readers for one in status.paused_inputs)
-    is_late = (freshness.waited_seconds if delay is None else delay) > LATE_SECONDS
+    # The known delay is an upper bound, which can exceed the true one by a part of the lag.
+    is_late = (freshness.waited_seconds if delay is None else delay) > LATE_SECONDS + 1.5 * freshness.lag_seconds
+    is_unknown = delay is None and not freshness.lag_seconds
     conditions: dict[ViewState, bool] = {
         "paused": any(one.view == name for one in status.paused_views) or has_paused_input,
         "incomplete": any(one.view == name for one in status.incomplete_views),
@@ -49,6 +51,6 @@ def _choose_state(status: DeploymentStatus, freshness: ViewFreshness) -> ViewSta
         "not running": has_stopped_worker or (freshness.cause == MISSING_WORKER and has_settled),
         "slow": any(cost.view == name and cost.slowed_by for cost in status.view_costs),
         "behind": is_late and has_settled,
-        "waiting": is_late or delay is None or (has_stopped_service and freshness.cause is not None),
+        "waiting": is_late or is_unknown or (has_stopped_service and freshness.cause is not None),
     }
     return next((state for state, applies in conditions.items() if applies), "ok")

@@ -14,6 +14,7 @@ from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.freshness.positions import ViewPosition, decode_positions
+from fluvial.stream_apps.views.freshness.waits import WaitAnnouncer
 from fluvial.stream_apps.views.routing.positions import has_routed
 
 PATIENCE_SECONDS = 30.0
@@ -27,6 +28,7 @@ class DeployedProgress:
         self._settings = settings
         self._progress = GroupProgress(settings.kafka)
         self._names = {view.name for view in views}
+        self._result_topics = [view.result_topic for view in views]
         self._tables = {table.topic: table for view in views for table in view.tables.values()}
         self._task_topics = {table.task_topic for table in catalog.tables.values()}
         self._shuffle_topics = {catalog.shuffle_topic, *(view.original.shuffle_topic for view in views)}
@@ -38,16 +40,20 @@ class DeployedProgress:
         settings = self._settings
         is_running = KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
         deadline = settings.clients.clock() + (PATIENCE_SECONDS if is_running else 0.0)
+        announcer = WaitAnnouncer(settings)
         for is_reached in self._list_conditions():
             pauses = growing_pauses(POLL_SECONDS)
             while not is_reached():
                 if settings.clients.clock() >= deadline:
                     return False
+                announcer.announce_topics(
+                    self._result_topics
+                )  # the deployed version may have a lag that the edit removes
                 settings.clients.sleep(next(pauses))
         return True
 
     def _list_conditions(self) -> Iterator[Callable[[], bool]]:
-        """Yield them in the order in which records pass the topics. Each is made when the one before holds."""
+        """Yield what to wait for, in the order in which records pass the topics. Each is made when the one before holds."""
         logs = read_logs(self._settings, {*self._tables, *self._task_topics, *self._shuffle_topics})
         for topic, table in self._tables.items():
             if table.division.is_routed and topic in logs and any(logs[topic].end_offsets):

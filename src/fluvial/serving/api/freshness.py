@@ -29,6 +29,8 @@ class FreshnessService:
         self._task: asyncio.Task[None] | None = None
         self._observed = asyncio.Event()
         self._is_awaited = asyncio.Event()
+        # The names for which requests have waited since the last observation began.
+        self._awaited_names: set[str] = set()
         self._wanted_until = 0.0
 
     async def prepare(self) -> None:
@@ -52,6 +54,7 @@ class FreshnessService:
             async with asyncio.timeout(seconds):
                 while self._observer.find_stale(tables, asked_ms):
                     self._keep_observing()
+                    self._awaited_names.update(tables)
                     self._is_awaited.set()
                     await self._observed.wait()
                     if self._observer.find_blocked(tables, asked_ms):
@@ -77,7 +80,8 @@ class FreshnessService:
     async def _observe(self) -> None:
         while time.monotonic() < self._wanted_until:
             self._is_awaited.clear()
-            await asyncio.to_thread(self._observer.observe)
+            awaited_names, self._awaited_names = self._awaited_names, set()
+            await asyncio.to_thread(self._observer.observe, awaited_names)
             self._observed.set()
             self._observed = asyncio.Event()
             await asyncio.sleep(POLL_SECONDS)

@@ -47,6 +47,10 @@ def declare(options, select=LATEST):
         ("retention = '21 years'", "7,300 days", "remove it"),
         ("ttl = '1 day'", "unknown option", "retention = "),
         (f"{ONE_DAY}, alert = true", "an alert has no retention", "now()"),
+        ("lag = 30", "lag is 30", "'30 seconds'"),
+        ("lag = '2 days'", "more than a day", "shorten it"),
+        ("target_lag = '1 minute'", "unknown option", "lag = "),
+        ("lag = '1 minute', alert = true", "an alert has no lag", "now()"),
     ],
 )
 def test_invalid_options_are_refused(options, problem, hint):

@@ -10,6 +10,7 @@ from fluvial.deployment.changes import UnfinishedError, progress
 from fluvial.deployment.changes.progress import RebuildProgress
 from fluvial.operations.running import waiting
 from fluvial.settings import Settings
+from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.worker.usage import USAGE, PartitionUsage, Usage, ViewMeter
 
@@ -23,7 +24,7 @@ def test_rebuild_waits_until_each_partition_has_published_its_dirty_rows_once(mo
     monkeypatch.setattr(progress, "read_logs", lambda settings, topics: dict.fromkeys(topics, log))
     monkeypatch.setattr(progress, "CheckpointFollower", Mock())
     monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
-    step = Mock(PlannedView, tables={}, route=["iot.readings"])
+    step = Mock(PlannedView, declared=View("v", ""), tables={}, route=["iot.readings"])
     step.name = "sensor_latest"
     rebuild = RebuildProgress(Settings(), Mock(rebuilds={step.name: Rebuild("", 1)}), [step])
 
@@ -54,7 +55,10 @@ def test_views_under_traffic_need_one_checkpoint_for_each_topic_of_their_longest
     monkeypatch.setattr(progress, "read_logs", read_growing_logs)
     monkeypatch.setattr(progress, "CheckpointFollower", Mock())
     monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
-    views = [Mock(PlannedView, tables={}, route=["readings", *["shuffle"] * (number % 3)]) for number in range(20)]
+    views = [
+        Mock(PlannedView, declared=View("v", ""), tables={}, route=["readings", *["shuffle"] * (number % 3)])
+        for number in range(20)
+    ]
     rebuild = RebuildProgress(Settings(), Mock(rebuilds={}), views)
 
     while rebuild.poll() is not None:
@@ -76,7 +80,7 @@ def test_view_that_has_read_its_log_is_only_stuck_when_its_steps_change_no_rows(
     monkeypatch.setattr(progress, "CheckpointFollower", Mock())
     monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
     clock = Mock(return_value=0.0)
-    view = Mock(PlannedView, tables={}, route=["readings"])
+    view = Mock(PlannedView, declared=View("v", ""), tables={}, route=["readings"])
     view.name = "totals"
     rebuild = RebuildProgress(Settings(), Mock(rebuilds={}), [view])
     stall = waiting._Stall(clock)
