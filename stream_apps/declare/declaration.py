@@ -41,16 +41,16 @@ class Declaration(metaclass=CheckedArguments):
     """The declarations of one module.
 
     Attributes:
-        pipelines: its pipelines. Those that they read are included automatically.
+        pipelines: its pipelines. The pipelines that they read are included automatically.
         schema_dir: the directory of its Avro files.
         alerts: its alert rules, which can refer to any pipeline of the deployment.
         schemas: Avro schemas of events as dicts, instead of files.
-        lookups: lookups that no pipeline joins, such as those for SQL. The others are included automatically.
-        topics: topics that only views read. Those of pipelines are included automatically.
+        lookups: lookups that no pipeline joins, as when only SQL reads them. The others are included automatically.
+        topics: topics that only views read. The topics of pipelines are included automatically.
         tables: tables that are declared in SQL; see `from_sql`.
         views: materialized views and saved queries, likewise.
         macros: likewise.
-        functions: those with `@fluvial.function`, which any view of the deployment can call.
+        functions: the functions with `@fluvial.function`, which any view of the deployment can call.
     """
 
     pipelines: tuple[Pipeline, ...] = ()

@@ -35,12 +35,12 @@ class External(metaclass=CheckedArguments):
     """A topic of another system, as the ``source`` of a `Topic`. fluvial only reads it, and copies its records as events.
 
     A path such as ``shop.address.0`` names a value in a record. ``$key``, ``$timestamp``, ``$partition``, ``$offset`` and
-    ``$headers.NAME`` are those of the Kafka record. ``$key.NAME`` is a field of its key, and ``$source.NAME`` one of Debezium's
+    ``$headers.NAME`` come from the Kafka record. ``$key.NAME`` is a field of its key, and ``$source.NAME`` one of Debezium's
     ``source``.
 
     Attributes:
         topic: its full name; ``kafka.topic_prefix`` does not apply.
-        format: that of its values. Avro and Protobuf have Confluent's framing; JSON may have it.
+        format: the format of its values. Avro and Protobuf have Confluent's framing; JSON may have it.
         fields: the path of each field that is not at the top of a record under its own name, or a text with ``{paths}``.
         aliases: for a path, the other path or paths at which records without it have the value, as after a rename.
         defaults: for a path, the value of records without it. None says that null is right for them.

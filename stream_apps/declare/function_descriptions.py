@@ -98,7 +98,10 @@ class FunctionDescriber:
         return self._describe_object(value, module)
 
     def _describe_object(self, value: Any, module: str) -> Any:
-        """Return an object by its content. That of a library's own objects, such as a logger, differs between processes."""
+        """Return an object by its content.
+
+        The content of a library's own objects, such as a logger, differs between processes.
+        """
         if isinstance(value, _PRINTABLE):
             return type(value).__name__, str(value)
         if id(value) in self._path:
@@ -159,7 +162,7 @@ def _content_of(value: Any, module: str) -> Any:
 
 
 def _class_attributes(kind: type, module: str) -> Any:
-    """Return the constants and methods that the module has written into a class, without those that Python generates."""
+    """Return the constants and methods that the module has written into a class, but nothing that Python generates."""
     if issubclass(kind, Enum):
         return {member.name: member.value for member in kind}
     return {
@@ -172,7 +175,7 @@ def _class_attributes(kind: type, module: str) -> Any:
 
 
 def describe_syntax(node: Any) -> Any:
-    """Return a syntax tree as nested tuples, without empty fields: newer versions of Python add some."""
+    """Return a syntax tree as nested tuples, without empty fields: newer versions of Python have more of these."""
     if isinstance(node, list):
         return tuple(describe_syntax(item) for item in node)
     if not isinstance(node, ast.AST):

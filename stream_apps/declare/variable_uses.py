@@ -48,7 +48,7 @@ def index_writers(statements: Sequence[ast.stmt]) -> dict[str, list[ast.stmt]]:
 
 
 def walk_scope(node: ast.AST) -> Iterator[ast.AST]:
-    """Like `ast.walk`, without entering functions, classes and comprehensions."""
+    """Yield a node and its descendants, without entering functions, classes and comprehensions."""
     yield node
     if not isinstance(node, (*_FUNCTIONS, *_DEFINITIONS, *_COMPREHENSIONS)):
         for child in ast.iter_child_nodes(node):

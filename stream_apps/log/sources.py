@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import dataclass
 from typing import Protocol
 
 from fluvial.base.archive.locations import storage_at
@@ -12,11 +11,9 @@ from fluvial.base.archive.reader import (
     archived_files,
     archived_gaps,
     archived_partitions,
-    first_since,
     open_file,
     read_archive,
 )
-from fluvial.base.archive.storage import ArchiveError
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.fetch import FetchedBatch, batch_of
 from fluvial.base.transport.reading import open_log_reader, read_batches
@@ -26,17 +23,6 @@ from fluvial.stream_apps.log.bounds import Log
 FETCH_BYTES = 2 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class LogExtent:
-    """The available records: first and end offset per partition, and the result of a look-up by timestamp.
-
-    ``since[p]`` is the first (offset, timestamp) at or after the requested time, None if there is none.
-    """
-
-    bounds: Mapping[int, tuple[int, int]]
-    since: Mapping[int, tuple[int, int] | None]
-
-
 class LogSource(Protocol):
     """A log of which offset ranges can be read repeatedly. ``name`` identifies it."""
 
@@ -44,18 +30,15 @@ class LogSource(Protocol):
 
     async def __aenter__(self) -> "LogSource": ...
     async def __aexit__(self, *_: object) -> None: ...
-    async def extent(self, timestamp_ms: int) -> LogExtent: ...
     def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[FetchedBatch]: ...
 
 
 class TopicSource:
     """A Kafka topic, of which only committed records are read. An async context manager."""
 
-    def __init__(self, kafka: KafkaSettings, topic: str, *, rate: float = 0, fetch_bytes: int = FETCH_BYTES) -> None:
-        """Create a source; with ``rate`` > 0, fetches are small enough for an even rate of records."""
+    def __init__(self, kafka: KafkaSettings, topic: str, *, fetch_bytes: int = FETCH_BYTES) -> None:
         self._kafka = kafka
         self._topic = self.name = topic
-        fetch_bytes = int(min(max(rate * 16, 64 << 10), fetch_bytes)) if rate else fetch_bytes
         self._reader = open_log_reader(kafka, {topic}, partition_bytes=fetch_bytes)
 
     async def __aenter__(self) -> "TopicSource":
@@ -65,46 +48,32 @@ class TopicSource:
     async def __aexit__(self, *_: object) -> None:
         await self._reader.__aexit__()
 
-    async def bounds(self, partition: int) -> tuple[int, int]:
-        """Return the first offset of a partition, and its end.
-
-        Raises:
-            TransportError: Kafka does not answer.
-        """
-        return (await self._reader.bounds([(self._topic, partition)]))[self._topic, partition]
-
-    async def extent(self, timestamp_ms: int) -> LogExtent:
-        """Return the bounds of every partition, and the first offsets with this broker timestamp or later.
+    async def read_bounds(self) -> dict[int, tuple[int, int]]:
+        """Return the first offset and the end of each partition.
 
         Raises:
             TransportError: Kafka does not answer.
         """
         admin = await asyncio.to_thread(KafkaAdmin.connect, self._kafka)
-        counts = await asyncio.to_thread(admin.partition_counts, [self._topic])
-        places = partitions_of({self._topic: counts[self._topic]})
-        # Look up timestamps first: records that arrive meanwhile are then included.
-        since = await asyncio.to_thread(admin.first_since, dict.fromkeys(places, max(timestamp_ms, 0)))
+        places = partitions_of(await asyncio.to_thread(admin.partition_counts, [self._topic]))
         bounds = await self._reader.bounds(places)
-        return LogExtent(
-            {partition: bounds[topic, partition] for topic, partition in places},
-            {partition: since.get((topic, partition)) for topic, partition in places},
-        )
+        return {partition: bounds[topic, partition] for topic, partition in places}
 
     def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[FetchedBatch]:
-        """Yield the batches of each partition from a first offset to an end; see `read_batches`."""
+        """Yield the batches of each partition from a first offset to an end. The last batch may extend beyond that end."""
         return read_batches(self._reader, self._topic, ranges)
 
 
-def log_extent(kafka: KafkaSettings, topic: str) -> LogExtent:
-    """Return the bounds and the first record of each partition of a topic. Blocking.
+def read_bounds(kafka: KafkaSettings, topic: str) -> dict[int, tuple[int, int]]:
+    """Connect, and return the first offset and the end of each partition of a topic. Blocking.
 
     Raises:
         TransportError: Kafka does not answer.
     """
 
-    async def look_up() -> LogExtent:
+    async def look_up() -> dict[int, tuple[int, int]]:
         async with TopicSource(kafka, topic) as source:
-            return await source.extent(0)
+            return await source.read_bounds()
 
     return asyncio.run(look_up())
 
@@ -122,14 +91,6 @@ class ArchiveSource:
 
     async def __aexit__(self, *_: object) -> None:
         pass
-
-    async def extent(self, timestamp_ms: int) -> LogExtent:
-        """Return the available offsets of each partition, and the first ones with this broker timestamp or later.
-
-        Raises:
-            ArchiveError: the archive does not contain the topic, or a file is damaged.
-        """
-        return await asyncio.to_thread(self._extent, timestamp_ms)
 
     async def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[FetchedBatch]:
         """Yield the batches of all partitions in turn, each partition's in offset order.
@@ -150,24 +111,6 @@ class ArchiveSource:
                     continue
                 yield batch_of(records, next_offsets[partition])
                 next_offsets[partition] = records.next_offset
-
-    def _extent(self, timestamp_ms: int) -> LogExtent:
-        partitions = archived_partitions(self._directory, self._topic)
-        if not partitions:
-            raise ArchiveError(
-                f"{self._directory} contains no archive of {self._topic}",
-                hint=f"`fluvial archive {self._topic} --to {self._directory}` creates one",
-            )
-        bounds = {}
-        since = {}
-        for partition in partitions:
-            location = self._directory, self._topic, partition
-            first, end = archived_bounds(*location)
-            since[partition] = start = first_since(*location, timestamp_ms)
-            # A gap before the range is treated like deleted records. A gap within the range stops reading.
-            gap_ends = [after for _, after in archived_gaps(*location) if start is not None and after <= start[0]]
-            bounds[partition] = max([first, *gap_ends]), end
-        return LogExtent(bounds, since)
 
 
 def archived_ranges(archive: str, topic: str, log: Log) -> dict[int, tuple[int, int]]:

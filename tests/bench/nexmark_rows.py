@@ -121,7 +121,7 @@ async def _read_changes(settings: Settings, topic: str, schema: Mapping[str, Any
     with Registry(settings.registry) as registry:
         decoder = Decoder(schema, registry)
         async with TopicSource(settings.kafka, topic, fetch_bytes=FETCH_BYTES) as source:
-            async for batch in source.read((await source.extent(0)).bounds):
+            async for batch in source.read(await source.read_bounds()):
                 records = batch.columns()
                 rows = decoder.decode(records)
                 if rows.errors:

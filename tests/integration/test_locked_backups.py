@@ -51,4 +51,4 @@ def test_backup_says_what_an_erasure_leaves_in_it_and_is_restored(cluster_settin
         backup = run("storage", "backup", url)
         assert "before an erasure were removed: 1" in backup.out
         [warning] = [line for line in backup.err.splitlines() if line.startswith("Warning")]
-        assert "keeps former versions" in warning
+        assert "keeps old versions" in warning

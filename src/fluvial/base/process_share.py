@@ -14,7 +14,7 @@ _SUPERVISOR_SOCKET = 0
 
 
 class ProcessShare(NamedTuple):
-    """The place of a process among those that share the limits of one worker. They are numbered from 0."""
+    """The number of a process, from 0, and how many processes share the limits of one worker."""
 
     number: int = 0
     processes: int = 1

@@ -38,7 +38,7 @@ class Consent:
             confirm(question)
 
     def ask_about_loss(self, question: str, protection: "Protection") -> None:
-        """Like `ask`. A loss that cannot be undone needs an answer on a terminal, or ``--accept-data-loss``."""
+        """Ask for consent to a loss. A loss that cannot be undone needs an answer on a terminal, or ``--accept-data-loss``."""
         if not protection.is_irreversible:
             self.ask(question)
         elif not self.accepts_data_loss:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """What to erase: one ``value`` of a field, or those of a file."""
+    """What to erase: one ``value`` of a field, or all values in a file."""
 
     field: str
     value: str = ""
@@ -95,7 +95,7 @@ def erase(
     settings = settings_for({})
     # Others see the command's name, and must not see the id.
     with nullcontext() if dry_run else hold_command_lease(settings, "fluvial erase"):
-        catalog = load_applied_catalog(settings)  # the former holder of the lease may have changed them
+        catalog = load_applied_catalog(settings)  # the previous holder of the lease may have changed them
         snapshots = (KeptSnapshotErasure if keep_snapshots else SnapshotErasure)(settings, catalog, request.field)
         _find_and_erase(settings, catalog, request, snapshots, archive or (), dry_run=dry_run, yes=yes)
 
@@ -136,7 +136,7 @@ def _find_and_erase(
             f"\nWorkers and sinks erase it from {names}. If none are running, this command runs them until then."
         )
     if erasure.awaited_views:
-        typer.echo("Live streams and archives of these views lose the former versions of all rows.")
+        typer.echo("Live streams and archives of these views lose the older versions of all rows.")
     has_work = found or erasure.may_be_unfinished or erasure.awaited_steps
     for line in snapshots.describe() if has_work else ():
         typer.echo(line)
@@ -150,7 +150,7 @@ def _find_and_erase(
     # If Kafka has only erased records of the id, this completes an erasure that was confirmed earlier.
     is_confirmed = yes or (erasure.may_be_unfinished and not found and not snapshots.removes_kept_snapshots)
     if not is_confirmed:
-        question = "Delete all of this?" if found else "Former rows and files may have the id. Delete that history?"
+        question = "Delete all of this?" if found else "Older rows and files may have the id. Delete that history?"
         confirm(f"{question} It cannot be restored.")
     with show_progress() as report:
         snapshots.outdate()
@@ -158,7 +158,7 @@ def _find_and_erase(
         if erasure.awaited_steps:
             wait_for_views(settings, catalog, erasure.awaited_steps, report)
         left = erasure.finish()
-        snapshots.outdate()  # those that were taken meanwhile
+        snapshots.outdate()  # further snapshots may have been taken meanwhile
         delayed = erasure.remove_former_files()
         delayed += snapshots.finish()
     for remaining in delayed:

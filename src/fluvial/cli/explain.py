@@ -47,8 +47,7 @@ def explain(
     Example: fluvial explain views.sql
     """
 
-    from fluvial.cli.explain_saved import describe_saved, format_saved
-    from fluvial.cli.explain_views import analyze_views, describe_view, format_view
+    from fluvial.cli.explain_views import analyze_views, describe_saved, describe_view, format_saved, format_view
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.plan.applied_loading import read_proposed_declarations
     from fluvial.stream_apps.plan.loading import plan_declarations
@@ -119,7 +118,7 @@ def describe_graph(catalog: "Catalog", table_topics: Collection[str]) -> list[di
 
 
 def _describe_table_keys(catalog: "Catalog", topic: str) -> dict[str, Any]:
-    """A `Topic` only names a key of one text or integer, but that of a SQL table may have any columns."""
+    """Return the keys of a SQL table. They may have any columns, while its `Topic` only names a key of one text or integer."""
     from fluvial.base.formats.avro.sql_types import SQL_TABLE
 
     if (rules := catalog.schema_of(topic).get(SQL_TABLE)) is None:

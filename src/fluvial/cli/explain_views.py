@@ -1,4 +1,4 @@
-"""What ``fluvial explain`` says about a view."""
+"""What ``fluvial explain`` says about views, saved queries and macros."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import asdict

@@ -83,7 +83,7 @@ def init(
 
 
 def _list_rights(settings: "Settings", role: str) -> "list[tuple[str, ServiceRights]]":
-    """They are those for the files, because services need them before `fluvial apply`."""
+    """Return the rights of each role. They follow from the files, because services need them before `fluvial apply`."""
     from fluvial.deployment.provision.rights import service_rights
     from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 

@@ -67,13 +67,13 @@ def _ask_about(consent: Consent, changes: ChangePlan, protection: Protection) ->
 def _trying_declarations(cluster: LocalCluster, declarations: str) -> Iterator[None]:
     """Make files the default of all commands. If the user declines their plan, the deployed files stay the default."""
     path = cluster.directory / DECLARATIONS_FILE
-    former = path.read_text(encoding="utf-8").strip() if path.exists() else ""
+    previous = path.read_text(encoding="utf-8").strip() if path.exists() else ""
     cluster.store_declarations(declarations)
     try:
         yield
     except typer.Abort:
-        if former:
-            cluster.store_declarations(former)
+        if previous:
+            cluster.store_declarations(previous)
         raise
 
 

@@ -47,11 +47,11 @@ def _find_edited(settings: "Settings", catalog: "Catalog") -> set[str]:
 
     try:
         applied = read_applied(settings)
-        former = _summarize_statements(map(parse_sql, applied.sql if applied else ()))
+        deployed = _summarize_statements(map(parse_sql, applied.sql if applied else ()))
     except FluvialError:  # a warning is no reason to refuse a change
         return set()
     current = _summarize_statements(catalog.declarations)
-    return {name for name in current.keys() & former.keys() if current[name] != former[name]}
+    return {name for name in current.keys() & deployed.keys() if current[name] != deployed[name]}
 
 
 def _summarize_statements(declarations: "Iterable[Declaration]") -> dict[str, object]:

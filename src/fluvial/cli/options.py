@@ -47,7 +47,7 @@ def import_place(given: str | Path) -> str:
     """Return the text of an `input_path`, or the URL of an archive in an object store.
 
     Raises:
-        BadParameter: it is another URL, or that of a single file.
+        BadParameter: it is another URL, or it names a single file.
     """
     if _DATA_FILE.search(str(given)) is None and (url := object_url(given)):
         return url

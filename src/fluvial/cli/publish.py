@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from fluvial.client import Client
 
-REPORT_SECONDS = 1.0
 CHUNK_BYTES = 1 << 18
 # After this time without a response, the command prints what it is waiting for.
 NOTICE_SECONDS = 3.0
@@ -143,7 +142,7 @@ def _context(ca: Path | None, cert: Path | None) -> "SSLContext":
 
 
 def _send(client: "Client", events: "list[tuple[int, dict[str, object]]]", position: int) -> int:
-    """Send events, except those that JSON cannot represent (1e999, unpaired surrogates); return their number."""
+    """Send events, and return how many were left out because JSON cannot represent them (1e999, unpaired surrogates)."""
     try:
         client.send(*(e for _, e in events), position=position)
     except ValueError as e:

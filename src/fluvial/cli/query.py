@@ -178,7 +178,7 @@ def _list_tables(fmt: Format | None, output: Path | None) -> None:
     """Do the same as ``fluvial tables``, because users look for the tables here.
 
     Raises:
-        QueryError: that command does not support the format.
+        QueryError: ``fluvial tables`` does not support the format.
     """
     from fluvial.base.query import QueryError
 

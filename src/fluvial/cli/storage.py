@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 SHOWN_WRITES = 20
 
 SourceArgument = Annotated[
-    str | None, typer.Argument(parser=existing_archive, help="A backup, or the folder of a former deployment.")
+    str | None, typer.Argument(parser=existing_archive, help="A backup, or the folder of an earlier deployment.")
 ]
 
 
@@ -145,7 +145,7 @@ def _describe_leftovers(run: "Backup") -> Iterator[str]:
         yield f"the backup still has erased data, in the snapshots {', '.join(run.unerased_snapshots)}"
     if run.has_unerased_versions:
         yield (
-            "the backup still has erased data, because its bucket keeps former versions of files. "
+            "the backup still has erased data, because its bucket keeps old versions of files. "
             "Delete these, which Object Lock only allows when their retention has ended"
         )
 
@@ -226,7 +226,7 @@ def restore(
     Restored tables then read the later records from Kafka. It shows its plan, asks, and does the work of
     `fluvial init` and `fluvial apply`.
 
-    If your files have changed since a snapshot, it offers to put the former ones back, and keeps yours beside them.
+    If your files have changed since a snapshot, it offers to put the old ones back, and keeps yours beside them.
 
     If it is interrupted, run it again. Once it has begun its plan, `fluvial apply` finishes it too.
     Exit code 3 means that it has begun, but is not finished.

@@ -212,10 +212,10 @@ class AsyncClient:
         return self._client
 
     async def send(self, *events: Mapping[str, Any], topic: str | None = None, position: int | None = None) -> None:
-        """See `Client.send`. A full buffer blocks the caller, but not the event loop."""
+        """Send events as `Client.send` does. A full buffer blocks the caller, but not the event loop."""
         call = partial(self.client.send, *events, topic=topic, position=position)
         await asyncio.get_running_loop().run_in_executor(self._senders, call)
 
     async def flush(self, seconds: float | None = None) -> bool:
-        """See `Client.flush`."""
+        """Wait until the buffered events are delivered, as `Client.flush` does, without blocking the event loop."""
         return await asyncio.to_thread(self.client.flush, seconds)

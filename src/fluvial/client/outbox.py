@@ -349,7 +349,7 @@ class BufferFile:
         self._whole = self._restore_reserve()
 
     def execute(self, statement: str, values: Sequence[Any] = ()) -> sqlite3.Cursor:
-        """See `sqlite3.Connection.execute`."""
+        """Run a statement on the buffer's SQLite database."""
         return self._db.execute(statement, values)
 
     def executemany(self, statement: str, rows: Sequence[Sequence[Any]]) -> int:

@@ -282,7 +282,7 @@ class Sender:
         return 0.0 if retried else None
 
     def _ask_again(self, why: str, failures: int, retry_after: str | None = None) -> float:
-        """Like `_failed`, but stay for a while with a gateway that may have stored the batch."""
+        """Return the delay before the next attempt. For a while, stay with a gateway that may have stored the batch."""
         if self._first_sent_at is None or time.monotonic() - self._first_sent_at >= self._patience_seconds:
             return self._failed(why, failures, retry_after)
         return self._choose_delay(why, failures, retry_after)
@@ -304,7 +304,7 @@ class Sender:
 
 
 def _list_ranges(batch: Sequence[BufferedEvent]) -> list[list[BufferedEvent]]:
-    """Return the runs of events with consecutive numbers. Those of other topics lie between them."""
+    """Return the runs of events with consecutive numbers. The events of other topics lie between them."""
     runs = groupby(enumerate(batch), lambda pair: pair[1].number - pair[0])
     return [[event for _, event in run] for _, run in runs]
 

@@ -19,7 +19,7 @@ _KEY = "operation"
 
 @dataclass(frozen=True, slots=True)
 class RestoreRequest:
-    """The arguments of `fluvial storage restore`. Those that are not given are empty."""
+    """The arguments of `fluvial storage restore`. An argument that is not given is empty."""
 
     backup: str = ""
     snapshot: str = ""
@@ -46,7 +46,7 @@ class Operation:
         steps: the descriptions of its steps.
         done: how many of them are done.
         is_handed_over: the services have their instructions, so the rest needs none of the command's options.
-        seal: that of a committed resize.
+        seal: the seal of a resize, once that is committed.
         division: the one that this resize has made seeds for.
     """
 
@@ -91,8 +91,10 @@ class Journal:
 
     def begin(self, operation: Operation) -> None:
         """Replace the unfinished operation. A committed resize stays committed."""
-        former = self.operation or operation
-        self.operation = replace(operation, done=0, is_handed_over=False, seal=former.seal, division=former.division)
+        unfinished = self.operation or operation
+        self.operation = replace(
+            operation, done=0, is_handed_over=False, seal=unfinished.seal, division=unfinished.division
+        )
         self._store()
 
     def commit_division(self, seal: int, division: Division) -> None:

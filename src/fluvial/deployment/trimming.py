@@ -52,7 +52,7 @@ def trim_topics(settings: Settings, plans: Collection[TopicPlan], now_ms: int) -
 
 
 def _find_old_records(admin: KafkaAdmin, topics: Collection[str], horizon_ms: int) -> _Offsets:
-    """Return the offset after the records before a time, for each partition that has some."""
+    """Return the offset after the records before a time, for each partition that has such records."""
     places = partitions_of(admin.find_partition_counts(topics))
     firsts = admin.first_offsets(places)
     ends = admin.end_offsets(places)
@@ -61,7 +61,7 @@ def _find_old_records(admin: KafkaAdmin, topics: Collection[str], horizon_ms: in
 
 
 def _limit_to_stored(settings: Settings, admin: KafkaAdmin, plan: TopicPlan, old_offsets: _Offsets) -> _Offsets:
-    """Lower some offsets to those from which any group of workers would recover.
+    """Lower some offsets, so that no record is deleted which any group of workers needs for its recovery.
 
     A record of any age can be a current row of a changing table. So there, the groups of other applications count too.
     """
@@ -69,7 +69,7 @@ def _limit_to_stored(settings: Settings, admin: KafkaAdmin, plan: TopicPlan, old
     protocols = admin.list_group_protocols()
     topic_ids = admin.topic_ids({topic for topic, _ in places})
     needed_offsets = list(_list_stored_offsets(settings, settings.worker.group, places, topic_ids))
-    # A router's commit does not mean that the records are stored. Those of former divisions never advance.
+    # A router's commit does not mean that the records are stored. The routers of replaced divisions never advance.
     owners = {group: group.partition(ROUTER_INFIX)[0] if is_task_topic(group) else group for group in protocols}
     checkpoints = {group: settings.kafka.topic(checkpoint_topic(owner)) for group, owner in owners.items()}
     existing_checkpoints = admin.find_partition_counts(set(checkpoints.values()))

@@ -44,7 +44,7 @@ from fluvial.stream_apps.plan.loading import load_catalog
 
 Key = str | int | Sequence[str | int | None] | None
 
-# Cassandra does not order concurrent changes of its schema, not even those of different keyspaces.
+# Cassandra does not order concurrent changes of its schema, not even in different keyspaces.
 _provisioning = threading.Lock()
 LEASE_WAIT_SECONDS = 10.0
 _UNAPPLIED = "the declaration has edits that are not applied, so the deployed one stays in force; see `fluvial plan`"
@@ -103,14 +103,14 @@ class Fluvial:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """See `close`."""
+        """Close the connections, as `close` does."""
         await self.close()
 
     async def provision(self) -> ProvisioningReport:
         """Create the missing topics, schemas and tables, like ``fluvial init``. It can be called at every start.
 
         The first call deploys the declaration. A later one applies new tables, columns and views, if it has no other edits.
-        Those need ``fluvial apply``: until then, it logs a warning, and this object uses the deployed declaration.
+        Other changes need ``fluvial apply``: until then, it logs a warning, and this object uses the deployed declaration.
 
         While a command or another copy of the program changes the deployment, it waits for that.
 
@@ -149,7 +149,7 @@ class Fluvial:
     async def backfill(self, topic: Topic | str, events: EventData) -> int:
         """Publish past events in the order of their times, like ``fluvial import``. Views then change few of their earlier rows.
 
-        Arguments and errors are those of `publish`.
+        It has the same arguments and errors as `publish`.
         """
         return await self._events.backfill(_name_of(topic), events)
 
@@ -168,7 +168,7 @@ class Fluvial:
         """Do what `run` does during an ``async with`` block, which begins when the services have connected.
 
         Raises:
-            FluvialError: as in `run`. If a service fails later, the block is cancelled and its error is raised.
+            FluvialError: a service cannot start. If a service fails later, the block is cancelled and its error is raised.
         """
         started = asyncio.Event()
         note_start = partial(asyncio.get_running_loop().call_soon_threadsafe, started.set)
@@ -193,7 +193,7 @@ class Fluvial:
         """Run the services until all published events are in the results, like ``fluvial run --until-caught-up``.
 
         Raises:
-            FluvialError: as in `run`.
+            FluvialError: a service cannot start, or has failed.
         """
         await self._serve(partial(catch_up, self.settings, self.catalog))
 
@@ -266,7 +266,7 @@ class Fluvial:
             statement: one SELECT in DuckDB's dialect.
             zone: the time zone of its dates and times, such as ``"Europe/Berlin"``.
             max_read: how many rows it may read, instead of the limit of the settings.
-            wait: as in `query`, for all views of the statement.
+            wait: first wait, for at most so many seconds, until its views have all events that are acknowledged now.
 
         Raises:
             StaleViewError: the wait has not sufficed.

@@ -47,7 +47,7 @@ class InvalidEventsError(FluvialError):
     """Some events do not fit their topic, so none of the call was published.
 
     Attributes:
-        rejected: for each invalid event its ``index`` and the ``reason``; empty if the problem is not that of single events.
+        rejected: for each invalid event its ``index`` and the ``reason``; empty if no single event causes the problem.
     """
 
     def __init__(self, message: str, *, hint: str, rejected: Sequence[RejectedEvent] = ()) -> None:
@@ -85,7 +85,7 @@ def encode_events(events: EventData, validator: EventValidator, now_ms: int) -> 
 
 
 def encode_table_rows(rows: EventData, schema: Mapping[str, Any], schema_id: int) -> EventRecords:
-    """Return the records of a SQL table's rows, without comparing them with a clock. Those of a changing table have time 0.
+    """Return the records of a SQL table's rows, without comparing them with a clock. In a changing table, their time is 0.
 
     Raises:
         InvalidEventsError: one of them is invalid.
@@ -137,9 +137,9 @@ def read_table(
         InvalidEventsError: a column is no field of the event.
     """
     names = [field.name for field in fields]
-    for former_name, name in map_former_names(fields).items():
-        if former_name in table.column_names and name not in table.column_names:
-            table = table.rename_columns({former_name: name})
+    for old_name, name in map_former_names(fields).items():
+        if old_name in table.column_names and name not in table.column_names:
+            table = table.rename_columns({old_name: name})
     # pandas adds its index as a column, unless that is a plain range.
     unknown = [name for name in table.column_names if name not in names and not name.startswith("__index_level_")]
     if unknown and not ignores_unknown_fields(schema):

@@ -40,11 +40,11 @@ class EventPublisher:
         self._turn = asyncio.Lock()
 
     async def publish(self, topic: str, events: EventData) -> int:
-        """See `Fluvial.publish`."""
+        """Publish events in the given order for `Fluvial.publish`, and return their number."""
         return await self._publish(topic, events, lambda records: records)
 
     async def backfill(self, topic: str, events: EventData) -> int:
-        """See `Fluvial.backfill`."""
+        """Publish events in the order of their times for `Fluvial.backfill`, and return their number."""
         return await self._publish(topic, events, EventRecords.sort_by_time)
 
     async def _publish(self, name: str, events: EventData, arrange: Callable[[EventRecords], EventRecords]) -> int:

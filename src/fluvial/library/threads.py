@@ -16,7 +16,7 @@ async def run_in_own_loop[T](start: Callable[[], Coroutine[Any, Any, T]], name: 
     """Return the result of a coroutine. If the caller is cancelled, cancel the coroutine and wait until it has ended.
 
     Raises:
-        Exception: that of the coroutine, also if it fails while it stops.
+        Exception: whatever the coroutine raises, also if it fails while it stops.
     """
     stop: Future[None] = Future()
     outcome: Future[T | None] = Future()

@@ -142,8 +142,8 @@ async def wait_for_changed_copy(settings: Settings, catalog: Catalog) -> str:
         while True:
             deployment, applied = await anext(revisions)
             first = first or deployment
-            catalog, former = await asyncio.to_thread(adopt_applied, settings, catalog, applied), catalog
-            if not deployment.can_reload_from(first) or describe_copies(catalog) != describe_copies(former):
+            catalog, previous = await asyncio.to_thread(adopt_applied, settings, catalog, applied), catalog
+            if not deployment.can_reload_from(first) or describe_copies(catalog) != describe_copies(previous):
                 return "the copies of external topics have changed"
 
 

@@ -94,7 +94,7 @@ async def run_feed(
 ) -> FeedConnector:
     """Publish a feed until SIGINT or SIGTERM, or until the source ends; return the feeder with its counts.
 
-    ``table_name`` is that of a changing table that also gets the posts, edits and deletions.
+    ``table_name`` names a changing table that also gets the posts, edits and deletions.
 
     Raises:
         FluvialError: Kafka or the registry does not answer, or Kafka did not acknowledge records.
@@ -162,7 +162,7 @@ def _create_topics(kafka: KafkaSettings, catalog: Catalog) -> None:
 def feed_validators(
     settings: Settings, catalog: Catalog, registry: Registry
 ) -> tuple[EventValidator, list[EventValidator]]:
-    """Return the validator of posts, and those of deletions."""
+    """Return the validator of posts, and the validators of deletions."""
     posts = event_topic(catalog, settings.kafka.topic(POSTS_TOPIC))
     return event_validator(settings, posts, registry, settings.gateway.pseudonyms), _deletion_validators(
         settings, registry
@@ -186,7 +186,7 @@ def table_validators(settings: Settings, catalog: Catalog, registry: Registry, n
     """Return validators of a table of posts: one for each pseudonym key.
 
     Raises:
-        SettingsError: see `find_post_table`.
+        SettingsError: the table cannot hold posts, or would store private fields in clear.
     """
     gateway = settings.gateway
     topic = find_post_table(catalog.tables, name, gateway, settings.kafka.topic(POSTS_TOPIC)).topic

@@ -36,7 +36,7 @@ EXIT_SECONDS = 90.0
 GC_THRESHOLD = 700
 # Each router has clients of its own, so the usual limit of 1,024 would restrict the number of tables.
 SERVICE_OPEN_FILES = 1 << 16
-# Open files of a server besides those of its clients: libraries, logs, Kafka and Cassandra.
+# The files that a server has open besides its clients' connections: libraries, logs, Kafka and Cassandra.
 SPARE_FILES = 256
 # The settings with files that clients and servers only read when they are created: certificates, keys and Kafka's password.
 _READ_AT_START = re.compile(r"ssl_\w+_(location|file)|sasl_password_file|tls_(cert|key|client_ca)|mqtt_(ca|cert|key)")

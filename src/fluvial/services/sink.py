@@ -93,7 +93,7 @@ class WatchedSink(Sink):
                     topics.append(topic)
         alerts = self.topics.get(settings.kafka.topic(ALERTS_TOPIC))
         if alerts is not None and all(topic.name != alerts.name for topic in topics):
-            topics.append(alerts)  # former versions may still publish some
+            topics.append(alerts)  # replaced versions may still publish some
         self.deployment = deployment
         self.view_generations = _list_view_generations(catalog, deployment)
         await self.reload(topics)
@@ -242,7 +242,7 @@ def _describe_result_topic(
     rebuild = deployment.rebuilds.get(result.name)
     select_rows = None
     if isinstance(rebuild, ViewRebuild) and rebuild.inputs and rebuild.raised_by and rebuild.is_unfinished:
-        # The former rows of a view may not fit its table. Their final deletions have the last version of their generation.
+        # The replaced rows of a view may not fit its table. Their final deletions have the last version of their generation.
         select_rows = select_versions(schema, range(last_version(generation - 1), sys.maxsize), registry)
     return SinkTopic(
         result.result_topic,

@@ -10,6 +10,7 @@ from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.producers.convert.privacy import check_private_fields
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.gateway.validation import event_validator
+from fluvial.producers.inference.statements import format_name
 from fluvial.producers.kafka_clock import event_clock
 from fluvial.producers.simulated_tables.stream import NumberedEvents, SimulatedTables
 from fluvial.producers.simulated_tables.values import KEY_PREFIX
@@ -20,7 +21,6 @@ from fluvial.producers.simulation import (
     SimulationRequest,
     plan_simulation,
 )
-from fluvial.producers.table_text import format_name
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
@@ -36,7 +36,7 @@ def find_tables(catalog: Catalog, names: Sequence[str]) -> list[SqlTable]:
     """Return the tables of some names, in any case.
 
     Raises:
-        SimulationError: there is no name, or one is not that of a table that takes events.
+        SimulationError: there is no name, or one does not belong to a table that takes events.
     """
     declared = {name.lower(): table for name, table in catalog.tables.items()}
     writable_names = " ".join(table.name for table in list_writable_tables(catalog))

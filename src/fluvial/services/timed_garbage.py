@@ -20,7 +20,7 @@ FULL_EVERY = 60
 
 @asynccontextmanager
 async def collect_garbage_by_time() -> AsyncIterator[None]:
-    """Take over the collections during a block, unless the process is that of a user's program."""
+    """Take over the collections during a block, unless the process belongs to a user's program."""
     if not owns_process():
         yield
         return

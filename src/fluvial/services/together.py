@@ -263,7 +263,7 @@ async def _wait_for_no_lag(
     report: ReportProgress,
     finish: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
-    """Return when a group has processed all records, including those that resulted from them.
+    """Return when a group has processed all records, and all further records that have resulted from them.
 
     For the partitions of this process, ``own_offsets`` count: it commits them only every few seconds, and when it stops.
     ``finish`` returns when the results of the processed records are in their topics.

@@ -55,7 +55,7 @@ CREATE MATERIALIZED VIEW firsts AS SELECT id FROM samples QUALIFY rank() OVER (P
 
 
 def compile_all(catalog: Catalog) -> None:
-    """Like `compile_declared`, and also the kernels of views if it has none, so that no other declaration has to wait later."""
+    """Compile the kernels of a catalog, and the kernels of views in any case, so that no later declaration has to wait."""
     compile_declared(catalog)
     compile_views()
 
@@ -152,7 +152,7 @@ def warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: Wo
 def compile_views(settings: WorkerSettings | None = None) -> None:
     """Fill the cache with the kernels of a refresh, which are the same for all views.
 
-    Those of the user are not refreshed: between generated times, one that fills gaps would have billions of rows.
+    The user's views are not refreshed: between generated times, one that fills gaps would have billions of rows.
     """
     from fluvial.stream_apps.views.storage.changes import compile_changes  # loads Arrow
     from fluvial.stream_apps.views.storage.lookups import compile_lookups

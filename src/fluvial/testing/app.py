@@ -89,7 +89,7 @@ class FetchConditions:
 
 
 class SimulatedApp:
-    """Replaces `BatchApp`, with its consumer and flow control. The parameters after ``group`` are those of `batch_app`."""
+    """Replaces `BatchApp`, with its consumer and flow control. From ``group`` on, it has the parameters of `batch_app`."""
 
     # A simulated restore takes no time, so no stop interrupts it.
     should_stop = False

@@ -20,6 +20,7 @@ from uuid import UUID
 from cassandra import ConsistencyLevel, OperationTimedOut, Unavailable, WriteTimeout, WriteType
 from cassandra.policies import HostDistance
 
+from fluvial.base.formats.avro.sql_values import decode_integer
 from fluvial.stream_apps.plan.results import TableSpec
 from fluvial.testing.loop import NO_PROCESS, Process, VirtualLoop
 
@@ -322,12 +323,8 @@ class VersionWatch:
                 self._seen[table, key] = max(newest, version)
 
 
-def _decode_integer(data: bytes) -> int:
-    return int.from_bytes(data, "big", signed=True)
-
-
 _DECODERS: dict[str, Callable[[bytes], Any]] = {
-    **dict.fromkeys(("tinyint", "smallint", "int", "bigint", "timestamp"), _decode_integer),
+    **dict.fromkeys(("tinyint", "smallint", "int", "bigint", "timestamp"), decode_integer),
     "text": bytes.decode,
     "blob": bytes,
     "float": lambda data: struct.unpack(">f", data)[0],
@@ -335,8 +332,8 @@ _DECODERS: dict[str, Callable[[bytes], Any]] = {
     "boolean": lambda data: data != b"\0",
     "date": lambda data: int.from_bytes(data, "big") - (1 << 31),
     "uuid": lambda data: str(UUID(bytes=data)),
-    "varint": lambda data: str(_decode_integer(data)),
-    "decimal": lambda data: format(Decimal(f"{_decode_integer(data[4:])}e{-_decode_integer(data[:4])}"), "f"),
+    "varint": lambda data: str(decode_integer(data)),
+    "decimal": lambda data: format(Decimal(f"{decode_integer(data[4:])}e{-decode_integer(data[:4])}"), "f"),
 }
 
 

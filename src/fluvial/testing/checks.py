@@ -79,7 +79,7 @@ def simulate(
     Kafka, Cassandra and the clock are simulated, so a run takes seconds for a few hundred events. The ``seed`` decides what
     happens when, in which batches the events arrive, and what fails. The rows of each view are compared with DuckDB's result
     for its query; if that fails, there must be a dead letter. The simulated clock starts at the time of the newest event, or at
-    ``until`` if that is later. The other arguments are those of `run`.
+    ``until`` if that is later. The other arguments mean the same as for `run`.
 
     Returns:
         what happened: starts, faults and assignments with their times in seconds.

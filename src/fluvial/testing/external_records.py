@@ -30,7 +30,7 @@ def copy_records(
 ) -> tuple[list[EncodedEvent], list[InvalidEvent]]:
     """Return the events and the dead letters that result from records in one partition of a topic's source.
 
-    ``partitions`` are those of the topic itself.
+    ``partitions`` is the number of partitions of the topic itself.
 
     Raises:
         SchemaError: a record cannot be written in the format of the source.

@@ -106,7 +106,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self._now
 
     def requeue(self, handles: list[asyncio.Handle]) -> None:
-        """Run callbacks after those that are ready."""
+        """Run callbacks after the ones that are ready now."""
         self._ready.extend(handles)  # type: ignore[attr-defined]
 
     def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]

@@ -97,7 +97,8 @@ class Deployment:
         ``inputs`` are by the name of a table, an event topic or its external source; None stands for the only event topic.
 
         Raises:
-            PipelineError, SchemaError: see `run`.
+            PipelineError: a name is unknown.
+            SchemaError: an event does not fit its schema.
         """
         events: dict[str, list[EncodedEvent]] = {}
         invalid: list[InvalidEvent] = []
@@ -138,7 +139,7 @@ class Result:
     """What a run made. ``tables`` has the rows of each view by its name, as Cassandra would hold them.
 
     A row has the columns of the view's ``SELECT``; times are in UTC. Rows are sorted by their keys, and then by the
-    ``order`` that their SQL declares, or by their times. Those of Python declarations and of shipped views begin with the
+    ``order`` that their SQL declares, or by their times. The rows of Python declarations and of shipped views begin with the
     oldest window.
 
     ``alerts`` has the stored alerts, in the order of ``rule``, ``key`` and ``window_start``. Their ``state`` is

@@ -4,22 +4,25 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fluvial.base.formats.avro.schema import SCHEMA_DIR
+from fluvial.base.formats.avro.schema import SCHEMA_DIR, read_datum
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.errors import SchemaError
 from fluvial.services.warm_up import announced_compilation
 from fluvial.stream_apps.declare.declaration import Declaration
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.testing.inputs import InvalidEvent, TopicInput, name_inputs, read_once
+from fluvial.testing.inputs import EncodedEvent, InvalidEvent, TopicInput, name_inputs, read_once
 from fluvial.testing.memory import Deployment, MemoryWorker, Result, milliseconds
-from fluvial.testing.rounds import divide_into_rounds
 from fluvial.testing.timeline import Arrival, At, TimelineWorker, is_timeline, list_arrivals
 
 if TYPE_CHECKING:
     from fluvial import Pipeline
+# Each round costs a refresh of all views.
+MAX_ROUNDS = 16
 
 
 def run(
@@ -33,7 +36,7 @@ def run(
 ) -> Result:
     """Run the views of a declaration on events, and return their rows, the alerts and the dead letters.
 
-    The rows are those to which the views converge. Views are refreshed before a record replaces or deletes a row, up to
+    The result has the rows to which the views converge. Views are refreshed before a record replaces or deletes a row, up to
     16 times for each table.
 
     Args:
@@ -46,7 +49,7 @@ def run(
         until: ``now()`` in views, which also decides which windows are ``final`` and which rows of SQL views are past their
             ``retention``. By default it is the present, or the last time of a timeline.
         topic: the topic or table of the events, instead of a dict.
-        lookups: rows of changing tables by their names, which arrive before the events. Those of a `Lookup` have its key, its
+        lookups: rows of changing tables by their names, which arrive before the events. The rows of a `Lookup` have its key, its
             fields, and ``valid_from`` (by default 1970) or ``deleted``.
 
     Raises:
@@ -104,10 +107,39 @@ def _publish_in_rounds(
     tables = {table.topic: table for table in deployment.catalog.tables.values()}
     later_rounds = []
     for topic, own in records.items():
-        first, *others = divide_into_rounds(tables.get(topic), deployment.schemas[topic], own)
+        first, *others = _divide_into_rounds(tables.get(topic), deployment.schemas[topic], own)
         worker.publish_records(topic, first)
         later_rounds += [(topic, other) for other in others]
     for topic, changes in later_rounds:
         worker.catch_up()
         worker.publish_records(topic, changes)
     return not_copied
+
+
+def _divide_into_rounds(
+    table: SqlTable | None, schema: Mapping[str, Any], records: Sequence[EncodedEvent]
+) -> list[Sequence[EncodedEvent]]:
+    """Return consecutive parts of a topic's records. A part ends before a record that changes one of its rows.
+
+    Within one refresh, views would see only the last version of a row.
+    """
+    if table is None or not table.primary_key or len({record.key for record in records}) == len(records):
+        return [records]
+    fields = [
+        one["name"]
+        for one, column in zip(schema["fields"], table.columns, strict=False)
+        if column.name in table.primary_key
+    ]
+    starts = [0]
+    keys: set[object] = set()
+    for number, record in enumerate(records):
+        key: object = record.key
+        if len(fields) > 1 and record.value is not None:  # the record key may be only a part of the primary key
+            row = read_datum(record.value, schema)
+            key = repr([row[name] for name in fields])
+        if key in keys:
+            starts.append(number)
+            keys.clear()
+        keys.add(key)
+    step = -(-len(starts) // MAX_ROUNDS)
+    return [records[begin:end] for begin, end in pairwise([*starts[::step], len(records)])]

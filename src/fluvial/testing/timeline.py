@@ -20,7 +20,7 @@ class At:
     past its own ``retention``. As in production, the first import of a table counts in full, however old its events are.
 
     Attributes:
-        time: a datetime, a text like ``2026-03-01T12:00:00Z`` or epoch milliseconds; not before that of the previous moment.
+        time: a datetime, a text like ``2026-03-01T12:00:00Z`` or epoch milliseconds; not before the previous moment.
         events: in any form that `run` takes, usually a dict by table. Without any, only time passes.
     """
 

@@ -14,7 +14,6 @@ from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.base.results.layout import PARTITION, carrier_type
 from fluvial.base.results.rows import fields_to_cells, restore_rows, run_query
 from fluvial.base.transport.deletions import DELETED_HEADER
-from fluvial.base.transport.format_header import FORMAT_HEADER
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.operations.audit.views.reference import OFFSET, Row, ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.plan.views.alerts import write_alert_key
@@ -23,6 +22,7 @@ from fluvial.stream_apps.plan.views.function_registry import install_functions
 from fluvial.stream_apps.plan.views.memory_meter import LimitExceededError
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.upgrade.marks import is_legacy_barrier
 from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
 from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, time_of
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER, compute_horizon
@@ -176,13 +176,17 @@ class PrefixQuery:
 
 
 def _find_cut(log: Sequence[PlainRecord], barrier: PlainRecord, time_ms: int) -> int:
-    """Return the offset of the first record that has arrived after a time, or that of the barrier."""
-    max_time_ms = barrier.timestamp + MAX_AHEAD_MS if FORMAT_HEADER in dict(barrier.headers) else np.inf
+    """Return the offset of the first record that has arrived after a time, or else the barrier's offset."""
+    is_legacy = is_legacy_barrier(columns_of("", 0, [barrier], barrier.offset + 1), 0)
+    max_time_ms = np.inf if is_legacy else barrier.timestamp + MAX_AHEAD_MS
     return next(record.offset for record in log if record is barrier or time_ms < record.timestamp <= max_time_ms)
 
 
 def _find_late(log: Sequence[PlainRecord], batch: StageBatch, stage: PartitionStage) -> Mask:
-    """Like `find_refused`, for any table. In a changing one that depends on its rows, so the table itself decides it."""
+    """Return which records a table refuses as late.
+
+    In a changing table that depends on its rows, so the table itself decides it.
+    """
     marks = [(record, int(value)) for record in log if (value := dict(record.headers).get(RETENTION_HEADER))]
     table = next((operator.table for operator in stage.operators_of(TableOperator)), None)
     if not marks or not isinstance(table, ChangingTable):

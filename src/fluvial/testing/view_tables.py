@@ -32,7 +32,7 @@ class MemoryViewTable:
         self._rows: dict[tuple[int, str], dict[str, Any]] = {}
 
     def apply(self, changes: ResultChanges) -> None:
-        """Add and remove rows, if the changes are those of its view."""
+        """Add and remove rows, if the changes belong to its view."""
         if not isinstance(changes, ViewChanges) or changes.view.name != self._name:
             return
         is_expired = find_expired(self._layout, changes.rows, self._now_ms)

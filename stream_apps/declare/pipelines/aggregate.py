@@ -1,4 +1,4 @@
-"""The base class of aggregates, for the built-in ones and for those of users (docs/pipelines.md)."""
+"""The base class of aggregates, whether they are built in or written by users (docs/pipelines.md)."""
 
 import dataclasses
 import inspect

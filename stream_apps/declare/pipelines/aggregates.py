@@ -15,7 +15,7 @@ MAX_TOP_ITEMS = 1_000
 
 @dataclass(frozen=True)
 class Count(Aggregate):
-    """The number of events, or of those in which ``field`` is not null."""
+    """The number of events. With a ``field``, only events count in which it is not null."""
 
     field: str | None = None  # type: ignore[assignment]
 

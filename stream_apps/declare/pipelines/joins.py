@@ -16,7 +16,7 @@ class Join(metaclass=CheckedArguments):
 
     It has the fields of the left event, ``matched``, ``matches``, and the fields of the first matching right event with the
     prefix ``right_``. A right event matches if it has the same ``on`` fields, and its time is from ``before`` earlier than
-    that of the left event through ``within`` later. Further matches only count in ``matches``.
+    the left event's time through ``within`` later. Further matches only count in ``matches``.
 
     Attributes:
         left: the topic whose events are joined.

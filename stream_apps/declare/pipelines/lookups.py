@@ -14,7 +14,7 @@ LookupType = Literal["string", "long", "double", "boolean"]
 VALID_FROM = "valid_from"
 DELETED = "deleted"
 
-# Valid in SQL, as the name of an Avro record, and in that of a topic.
+# Valid in SQL, as the name of an Avro record, and in the name of a topic.
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
 
 

@@ -42,13 +42,13 @@ class Pipeline(metaclass=CheckedArguments):
         aggregates: the columns to compute by name; or in the short form some of count, sum, mean, min, max, first, last,
             stddev, p50, p95, p99, distinct and top, which read ``value``, ``distinct`` and ``top``.
         table: the name of the view and its Cassandra table, or a `Table`.
-        event_time: the field with the time of an event; by default that of the source.
+        event_time: the field with the time of an event; by default the source's event time.
         identity: for a source without an identity: the first of these fields that is not null identifies an event of a key.
         identity_has_time: whether the event time belongs to that identity, which is the default.
         value: the field of the numeric aggregates.
         distinct: the field whose different values are counted.
         top: the field whose ``top_k`` items with the greatest sums of ``value`` are kept.
-        top_k: see ``top``.
+        top_k: how many items of ``top`` are kept.
         where: returns which events count.
         computed: additional fields of these events.
         explode: a list field: each item becomes an event, in which this field is the item.

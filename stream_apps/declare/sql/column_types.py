@@ -128,7 +128,7 @@ def expand_named_types(text: str, named_types: NamedTypes) -> str:
 
 
 def find_named_types(tokens: Sequence[Token], named_types: NamedTypes) -> list[Replacement]:
-    """Return the definitions for the names in the type with which some tokens begin, also those in a struct or a map."""
+    """Return the definitions for the names in the type with which some tokens begin, also inside a struct or a map."""
     first, *others = tokens[:3]
     name = others[1] if len(others) == 2 and others[0].text == "." else first
     if definition := named_types.get(name.name.lower()):

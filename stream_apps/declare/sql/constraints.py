@@ -116,7 +116,7 @@ class TableResolver:
         return not names.isdisjoint(self._draft.unclear_names | refused_types)
 
     def _list_differences(self, column: SqlColumn) -> Iterator[str]:
-        """Yield how the values of a column differ from those in PostgreSQL, and what to write."""
+        """Yield how a column treats its values differently than PostgreSQL does, and what to write."""
         draft = self._draft.find_column(column.name)
         assert draft is not None
         if warning := self._types[column.name].warning:

@@ -104,7 +104,7 @@ def skip_table_options(cursor: Cursor, table: TableDraft) -> None:
 
 
 def _accept_table_option(cursor: Cursor, table: TableDraft) -> bool:
-    if cursor.is_at("ENGINE"):  # those of other databases can change the rows
+    if cursor.is_at("ENGINE"):  # the engines of other databases can change the rows
         return any(cursor.accept(f"ENGINE = {name}") or cursor.accept(f"ENGINE {name}") for name in _ENGINES)
     is_collation = cursor.accept("DEFAULT COLLATE") or cursor.accept("COLLATE")
     if not is_collation and not any(map(cursor.accept, _TABLE_OPTIONS)):

@@ -105,7 +105,7 @@ def _describe(value: object) -> object:
 
 @cache
 def _digest_code(started_ns: int) -> bytes | None:
-    """Return None if a file has changed since the start of the process, which may have loaded its former code."""
+    """Return None if a file has changed since the start of the process, which may have loaded its old code."""
     digest = hashlib.sha256(f"{sys.version} {__version__} {duckdb.__version__}".encode())
     for path in list_source_files():
         try:

@@ -102,7 +102,7 @@ def read_signature(function: FunctionType, location: Location) -> Signature:
     if any((parameter.python is None) != signature.takes_arrays for parameter in signature.parameters):
         refuse("mixes Arrow arrays and single values", "annotate all parameters and the result as arrays, or none")
     if not signature.takes_arrays:
-        # Python's integers have no limit, so a function accepts those of any size, such as sums.
+        # Python's integers have no limit, so a function accepts integers of any size, such as sums.
         widened = (
             ValueType("HUGEINT", int, one.is_optional) if one.sql == "BIGINT" else one for one in signature.parameters
         )

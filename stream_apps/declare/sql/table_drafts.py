@@ -26,7 +26,7 @@ class ColumnDraft:
 
 @dataclass(frozen=True, slots=True)
 class UnenforcedConstraint:
-    """``UNIQUE`` or a foreign key, which concern several rows. ``columns`` are those of ``UNIQUE``, in lower case."""
+    """``UNIQUE`` or a foreign key, which concern several rows. For ``UNIQUE``, ``columns`` has the names in lower case."""
 
     keyword: Token
     columns: frozenset[str] = frozenset()

@@ -1,4 +1,4 @@
-"""Reads the statements that describe tables: ``CREATE TABLE``, and those that ``pg_dump --schema-only`` writes around it."""
+"""Reads the statements that describe tables: ``CREATE TABLE``, and the others that ``pg_dump --schema-only`` writes around it."""
 
 import re
 

@@ -99,7 +99,7 @@ def _apply_option(table: SqlTable, option: Option, draft: TableDraft) -> SqlTabl
     if option.name == "on_conflict":
         return replace(table, ignores_conflicts=_is_chosen(option, "ignore"))
     if option.name == RENAMED_FROM and not draft.unclear_names:
-        return _add_former_names(table, option)
+        return _add_old_names(table, option)
     if option.name not in _COLUMN_OPTIONS or not table.columns:
         return table
     if not draft.unclear_names.isdisjoint(name.lower() for name in option.split_names()):
@@ -113,12 +113,12 @@ def _apply_option(table: SqlTable, option: Option, draft: TableDraft) -> SqlTabl
     return replace(table, **{option.name: value})
 
 
-def _add_former_names(table: SqlTable, option: Option) -> SqlTable:
+def _add_old_names(table: SqlTable, option: Option) -> SqlTable:
     columns = {column.name: column for column in table.columns}
-    for former_name, name in resolve_renames(read_renames(option), list(columns)).items():
-        if not (former_name.isascii() and former_name.isidentifier()):
-            option.location.refuse(f"no column can have had the name {former_name!r}", "correct the former name")
-        columns[name] = replace(columns[name], former_names=(*columns[name].former_names, former_name))
+    for old_name, name in resolve_renames(read_renames(option), list(columns)).items():
+        if not (old_name.isascii() and old_name.isidentifier()):
+            option.location.refuse(f"no column can have had the name {old_name!r}", "correct the old name")
+        columns[name] = replace(columns[name], old_names=(*columns[name].old_names, old_name))
     return replace(table, columns=tuple(columns.values()))
 
 
@@ -238,13 +238,13 @@ def _read_source(table: SqlTable, draft: TableDraft, problems: Problems) -> Exte
             value = _convert_source_option(option, names)
             with _locating_errors(option):
                 source = replace(source, **{option.name: value})
-    return _add_former_paths(source, table)
+    return _add_old_paths(source, table)
 
 
-def _add_former_paths(source: External, table: SqlTable) -> External:
+def _add_old_paths(source: External, table: SqlTable) -> External:
     """A new copy must find a renamed column in the old records of its source, unless the options say where it is."""
     mapped_names = {*source.fields, *source.constants}
-    aliases = {one.name: one.former_names for one in table.columns if one.former_names and one.name not in mapped_names}
+    aliases = {one.name: one.old_names for one in table.columns if one.old_names and one.name not in mapped_names}
     return replace(source, aliases={**aliases, **source.aliases}) if aliases else source
 
 

@@ -147,6 +147,6 @@ def _as_field(table: SqlTable, column: SqlColumn) -> dict[str, Any]:
     else:
         field = {"name": column.name, "type": avro_type}
     field[SQL_TYPE] = column.type
-    if column.former_names:
-        field["aliases"] = list(column.former_names)
+    if column.old_names:
+        field["aliases"] = list(column.old_names)
     return field if column.default is None else field | {SQL_DEFAULT: json.loads(column.default.text)}

@@ -23,6 +23,7 @@ from fluvial.base.archive.cells import RECORD, from_arrow
 from fluvial.base.archive.locations import storage_at
 from fluvial.base.archive.storage import ArchiveError, ArchiveFile, ArchiveStorage, partition_path
 from fluvial.base.formats.columnar.records import RecordColumns, Spans
+from fluvial.base.formats.versions import ARCHIVE_FILE
 
 __all__ = [
     "ArchiveError",
@@ -36,7 +37,6 @@ __all__ = [
     "check_chain",
     "damaged_file",
     "files_covering",
-    "first_since",
     "open_file",
     "partition_folder",
     "read_archive",
@@ -45,8 +45,6 @@ __all__ = [
 ]
 
 TimeUnit = Literal["ms", "us"]
-# The formats differ only in the unit of their times.
-FORMATS: dict[TimeUnit, str] = {"ms": "1", "us": "2"}
 RECORDS, EVENTS, RESULTS = "records", "events", "results"
 # The first file of a partition does not follow another one.
 NOTHING = -1
@@ -109,11 +107,11 @@ class Footer:
     def metadata(self) -> dict[str, str]:
         """Return the key-value metadata for Parquet."""
         values: dict[str, Any] = {
-            "format": FORMATS[self.time_unit], "content": self.content, "topic": self.topic, "topic_id": self.topic_id,
+            "content": self.content, "topic": self.topic, "topic_id": self.topic_id,
             "partition": self.partition, "first_offset": self.first, "next_offset": self.next,
             "follows_offset": self.follows, "records": self.rows,
         }  # fmt: skip
-        return {_PREFIX + name: str(value) for name, value in values.items()}
+        return {_PREFIX + name: str(value) for name, value in ARCHIVE_FILE.add_version(values).items()}
 
 
 def time_unit_of(schema: pa.Schema) -> TimeUnit:
@@ -164,17 +162,13 @@ def damaged_file(file: ArchiveFile, why: object) -> ArchiveError:
 
 def _footer(parquet: pq.ParquetFile, file: ArchiveFile, topic: str, partition: int) -> Footer:
     try:
-        found = {k.decode(): v.decode() for k, v in (parquet.metadata.metadata or {}).items()}
-        said = {name.removeprefix(_PREFIX): value for name, value in found.items() if name.startswith(_PREFIX)}
-        if said["format"] not in FORMATS.values():  # first, because another format may lack the other fields
-            raise ArchiveError(
-                f"{file.location} has format {said['format']}; this version reads formats {' and '.join(FORMATS.values())}",
-                hint="upgrade fluvial",
-            )
+        metadata = {k.decode(): v.decode() for k, v in (parquet.metadata.metadata or {}).items()}
+        said = {name.removeprefix(_PREFIX): value for name, value in metadata.items() if name.startswith(_PREFIX)}
+        ARCHIVE_FILE.require_known(said, file.location)  # first, because another format may lack the other fields
         footer = Footer(
             said["content"], said["topic"], said["topic_id"], int(said["partition"]), int(said["first_offset"]),
             int(said["next_offset"]), int(said["follows_offset"]), int(said["records"]),
-            "us" if said["format"] == FORMATS["us"] else "ms",
+            time_unit_of(parquet.schema_arrow),
         )  # fmt: skip
     except KeyError, ValueError:
         raise damaged_file(file, "it does not have the footer of an archive file") from None
@@ -233,33 +227,6 @@ def archived_gaps(directory: Place, topic: str, partition: int) -> list[tuple[in
         ArchiveError: the archive does not have the partition, or a file is missing.
     """
     return check_chain(_files(directory, topic, partition), topic, partition)
-
-
-def first_since(directory: Place, topic: str, partition: int, timestamp_ms: int) -> tuple[int, int] | None:
-    """Return offset and timestamp of the first record at or after ``timestamp_ms``, like Kafka's lookup; None if there is none.
-
-    Raises:
-        ArchiveError: the archive does not have the partition, or a file is damaged.
-    """
-    for f in _files(directory, topic, partition):
-        if f.latest is not None and f.latest < timestamp_ms:
-            continue
-        parquet, footer = open_file(f, topic, partition)
-        per_ms = 1000 if footer.time_unit == "us" else 1
-        with parquet:
-            for group in range(parquet.metadata.num_row_groups):
-                time = parquet.metadata.row_group(group).column(1).statistics
-                if time is not None and time.has_min_max and time.max_raw // per_ms < timestamp_ms:
-                    continue
-                try:
-                    table = parquet.read_row_group(group, columns=["offset", "timestamp"])
-                except (pa.ArrowException, OSError) as e:
-                    raise damaged_file(f, e) from None
-                times = table["timestamp"].cast(pa.int64()).to_numpy() // per_ms
-                at = np.flatnonzero(times >= timestamp_ms)[:1]
-                if len(at):
-                    return int(table["offset"][int(at[0])].as_py()), int(times[at[0]])
-    return None
 
 
 def read_archive(

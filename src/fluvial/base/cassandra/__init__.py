@@ -232,7 +232,7 @@ def _profile(settings: CassandraSettings, purpose: Purpose) -> ExecutionProfile:
 
 
 def name_rows(names: Sequence[str], rows: Iterable[Sequence[Any]]) -> list[Any]:
-    """Like the driver's default row factory, which compiles a class for each response."""
+    """Return rows as named tuples. The driver's default row factory does that too, but compiles a class for each response."""
     return list(map(_find_row_class(tuple(names))._make, rows))
 
 

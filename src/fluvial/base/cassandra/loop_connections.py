@@ -146,8 +146,8 @@ class LoopConnections:
             options = cluster._make_connection_kwargs(endpoint, {"connect_timeout": HANDSHAKE_SECONDS})
             connection = _LoopConnection(loop, endpoint, **options)
             # From here, so that `close` finds it even if this task is cancelled.
-            if former := self._connections.get(endpoint):
-                _close_from_any_thread(former)
+            if replaced := self._connections.get(endpoint):
+                _close_from_any_thread(replaced)
             self._connections[endpoint] = connection
             if self._is_closed:
                 _close_from_any_thread(connection)

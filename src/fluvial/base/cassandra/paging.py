@@ -1,7 +1,7 @@
 """Makes speculative executions safe for results with several pages.
 
-The driver uses one future for all pages, and takes any response for that of the current page. If a slow page was requested
-from three nodes, the two late responses would repeat its rows, and then those of all following pages.
+The driver uses one future for all pages, and takes any response as the answer for the current page. If a slow page was requested
+from three nodes, the two late responses would repeat its rows, and then the rows of all following pages.
 """
 
 from collections.abc import Callable

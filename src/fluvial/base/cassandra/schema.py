@@ -32,7 +32,7 @@ def limit_schema(cluster: Any, keyspaces: Set[str]) -> None:
 
 
 class _LimitedMetadata(Metadata):  # type: ignore[misc]
-    """All keyspaces with their replication, which routing needs, and the tables of some."""
+    """The driver's metadata, limited to the tables of our own keyspaces. Routing needs the replication of all keyspaces."""
 
     def __init__(self, own_keyspaces: Set[str], reload: Callable[[], None]) -> None:
         super().__init__()

@@ -34,13 +34,13 @@ NAMES = frozenset(
         "archive.before-rename",  # a file is in HDFS, but has a hidden name
         "archive.after-publish",  # readers see it, the archiver has no result yet
         "operation.after-step",  # a step of an edit, resize, restore or undo is done, and the journal says so
-        "apply.amid-new-copy",  # the former copy of an external topic is deleted, the new one is incomplete
+        "apply.amid-new-copy",  # the replaced copy of an external topic is deleted, the new one is incomplete
         "restore.amid-rows",  # views that continue a snapshot have only some of their rows
         "apply.amid-refill",  # a table that Cassandra has lost has some of its rows again
         "apply.after-alterations",  # tables and topics are altered, services leave the views out
         "apply.after-seed",  # the state after a part of the archive is stored, services leave the views out
         "apply.after-start",  # the workers may rebuild, the old rows are still there
-        "apply.amid-differences",  # an edited view has replaced its former version, but only some of its rows
+        "apply.amid-differences",  # an edited view has replaced its deployed version, but only some of its rows
         "apply.after-resolutions",  # Kafka has the resolutions of a removed rule's alerts, the table does not
         "apply.before-release",  # the new rows of a rebuild are complete, but sinks still leave them out
         "apply.amid-replaced-table",  # a table is dropped; the second time, it is created again but lacks its grants

@@ -79,7 +79,7 @@ class Housekeeping:
 
     @contextmanager
     def guard(self, subject: str, consequence: str = "") -> Iterator[None]:
-        """Do the same for a part of the running attempt. If a subject has several parts, one failure decides."""
+        """Record whether a part of the running attempt fails, and go on. If a subject has several parts, one failure decides."""
         part = _Part(subject, consequence or self._consequence)
         try:
             yield

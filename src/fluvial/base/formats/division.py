@@ -44,7 +44,7 @@ def read_division_number(topic: str) -> int:
 
 
 def is_task_topic(topic: str) -> bool:
-    """Return whether a name is that of a task topic in any routed division."""
+    """Return whether a topic is a task topic, in any routed division."""
     return _TASK_SUFFIX.search(topic) is not None
 
 

@@ -26,7 +26,7 @@ TOO_LARGE = -2
 RECORD_BATCH = -3
 # On a pack that may have records whose schemas the router did not know.
 GUESSED_HEADER = "fluvial-guessed"
-# ``lengths`` are those of the key, the value and Kafka's header section. −1 is null.
+# ``lengths`` has the sizes of the key, the value and Kafka's header section. −1 is null.
 ENTRY = np.dtype([("offset", "<i8"), ("timestamp", "<i8"), ("partition", "<i4"), ("lengths", "<i4", 3)])
 KEY, VALUE, HEADERS = range(3)
 _PARSED_SCHEMA = fastavro.parse_schema(PACK_SCHEMA)
@@ -192,20 +192,20 @@ def _open_record_batches(
 
 def _insert_records(records: RecordColumns, added: RecordColumns, is_added: Mask) -> RecordColumns:
     """Return the records of both in one buffer. The mask has an item for each row of the result."""
-    is_former = ~is_added
+    is_present = ~is_added
 
-    def mix(former_values: I64, added_values: I64) -> I64:
+    def mix(present_values: I64, added_values: I64) -> I64:
         values = np.empty(len(is_added), np.int64)
-        values[is_former] = former_values
+        values[is_present] = present_values
         values[is_added] = added_values
         return values
 
     buffer = np.concatenate([records.value.buffer, added.value.buffer])
     shift = len(records.value.buffer)
 
-    def mix_spans(former_spans: Spans, added_spans: Spans) -> Spans:
-        starts = mix(former_spans.start, added_spans.start + shift)
-        return Spans(buffer, starts, mix(former_spans.length, added_spans.length))
+    def mix_spans(present_spans: Spans, added_spans: Spans) -> Spans:
+        starts = mix(present_spans.start, added_spans.start + shift)
+        return Spans(buffer, starts, mix(present_spans.length, added_spans.length))
 
     return replace(
         records,

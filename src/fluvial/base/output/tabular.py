@@ -130,7 +130,7 @@ def in_zone[Rows: Any](rows: Rows, zone: str | None) -> Rows:
 
 
 def is_number(kind: pa.DataType) -> bool:
-    """Return whether a type is that of integers, decimals or floating-point numbers."""
+    """Return whether a type holds integers, decimals or floating-point numbers."""
     return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
 

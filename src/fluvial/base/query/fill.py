@@ -51,8 +51,8 @@ class Fill:
         method: ``null``; ``zero`` for numbers; the values of the ``previous`` row; or numbers on a ``linear`` way from the
             previous row to the next one.
         window: the windows of the table.
-        max_age_ms: the greatest distance from the start of the previous row: to that of the filled row for ``previous``, to that
-            of the next row for ``linear``. Beyond it, values are null.
+        max_age_ms: the greatest distance from the start of the previous row: to the start of the filled row for ``previous``, to
+            the start of the next row for ``linear``. Beyond it, values are null.
     """
 
     method: Method
@@ -195,7 +195,7 @@ class FillingReader:
             yield batch if query.order == "oldest" else batch.take(np.arange(len(batch))[::-1])
 
     def _with_neighbours(self, stored: Query, batches: Sequence[pa.RecordBatch], starts: I64) -> pa.Table:
-        """Return the rows of one key, with those before and after them that its gaps need."""
+        """Return the rows of one key, and the nearest earlier and later rows if its gaps need them."""
         fill, schema = self._fill, schema_of(stored)
         times = _times(pa.Table.from_batches(batches, schema), stored.table.time)
         needs_previous = fill.method in ("previous", "linear") and not (times <= starts[0]).any()
@@ -224,7 +224,7 @@ class FillingReader:
     def _fill_series(self, query: Query, key: tuple[Any, ...], rows: pa.Table, starts: I64) -> pa.RecordBatch:
         fill, table = self._fill, _require_view(query.table)
         self._check_regular(table, key, rows)
-        # Two rows of nulls stand for those that do not exist, so that every window has a previous and a next row.
+        # Two rows of nulls stand for missing neighbours, so that every window has a previous and a next row.
         times = np.concatenate([[2 * _MIN_MS], _times(rows, table.time), [2 * _MAX_MS]])
         previous = np.searchsorted(times, starts, side="right") - 1
         is_gap = times[previous] != starts

@@ -47,10 +47,11 @@ class ClusteringColumn(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class KeyRange:
-    """The same slice of some partitions; by default a whole table.
+    """A range of rows that is the same in each of some partitions. By default it is a whole table.
 
     Attributes:
-        partition: the values of the ``partition_columns``, of which one may be a sorted list. None: those with ``tokens``.
+        partition: the values of the ``partition_columns``, of which one may be a sorted list. None selects the partitions by
+            ``tokens``.
         prefix: the values of the first clustering columns.
         begin: the least value of the next clustering column; None is unlimited.
         end: its values are less than this; None is unlimited.

@@ -13,6 +13,7 @@ from urllib.parse import unquote
 import pyarrow as pa
 
 from fluvial.base.cassandra.names import protect_name
+from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.columnar.arrow import arrow_type, key_value
 from fluvial.base.formats.parsing.timestamps import EARLIEST, iso
 from fluvial.base.formats.quoting import part_text
@@ -179,7 +180,7 @@ class QueryTable:
         return 1 + len(self.then)
 
     def is_open_ended(self, query: "Query") -> bool:
-        """See `Query.is_open_ended`."""
+        """Return whether a query asks for a limited number of the newest rows, however old they are."""
         return query.range.begin == EARLIEST and query.order == "newest" and query.limit > 0
 
     def parse_keys(self, keys: Sequence[Sequence[str]]) -> list[tuple[Any, ...]]:
@@ -192,7 +193,7 @@ class QueryTable:
         return [parse_parts(self, key) for key in keys]
 
     def normalize_keys(self, keys: Sequence[tuple[str, ...]]) -> Sequence[tuple[Any, ...]]:
-        """Return keys so that those with the same meaning, such as 1.5 and 1.50, have the same `key_text`."""
+        """Return keys in one spelling, so that equal ones such as 1.5 and 1.50 have the same `key_text`."""
         return keys
 
 
@@ -223,7 +224,7 @@ class Position:
 class Query:
     """Some keys' rows in a time range, key after key, at most ``limit`` rows in total (0: all).
 
-    ``columns`` are those of the result; ``after`` skips all rows up to this position. With ``prefers_view_order``, nobody has
+    ``columns`` are what the result has; ``after`` skips all rows up to this position. With ``prefers_view_order``, nobody has
     asked for ``order``, which then only applies to a table without an order of its own.
     """
 
@@ -243,7 +244,7 @@ class Query:
 
     @property
     def fetched(self) -> tuple[str, ...]:
-        """The columns to read: the clustering columns, and those of the result except for the partition key."""
+        """The columns to read: the clustering columns, and the result's columns except for the partition key."""
         t = self.table
         wanted = set(self.columns) - set(t.partition_columns)
         # In the table's order, so that there are fewer statements to prepare.
@@ -379,7 +380,7 @@ def check_part_count(table: QueryTable, key: Sequence[Any]) -> None:
         arguments = " ".join([table.name, *(name.upper() for name in names)])
         keyless = "time only" if table.time else "no key"
         raise QueryError(
-            f"{table.name} is read by {' and '.join(names) or keyless}, given {_plural(len(key), 'key')}",
+            f"{table.name} is read by {' and '.join(names) or keyless}, given {count_of(len(key), 'key')}",
             hint=f"fluvial query {arguments}{table.query_hint}",
         )
 
@@ -392,7 +393,3 @@ def _buckets(first: date, last: date, bucket: str) -> Iterator[date]:
     while at <= last:
         yield at
         at = at + timedelta(days=1) if bucket == "day" else (at + timedelta(days=32)).replace(day=1)
-
-
-def _plural(n: int, word: str) -> str:
-    return f"{n} {word}" if n == 1 else f"{n} {word}s"

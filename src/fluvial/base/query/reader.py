@@ -36,7 +36,7 @@ from fluvial.base.query.views.read_blocks import read_unless_blocked, require_re
 
 # An open-ended range is read in pieces of this length, each of which one query may read.
 PIECE_DAYS = 6_000
-# Above this number of buckets, those without rows are skipped.
+# Above this number of buckets, empty buckets are skipped.
 MANY_BUCKETS = 200
 # The sink may store a row before it has updated the key's last hour in the catalogue.
 _CATALOGUE_MARGIN = timedelta(days=1)

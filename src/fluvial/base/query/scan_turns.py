@@ -69,5 +69,5 @@ class ScanTurns:
         return starts[-self._concurrency] + MAX_TURN_SECONDS - time.monotonic()
 
 
-# The processors are those of the whole process.
+# The whole process shares the processors.
 SCAN_TURNS = ScanTurns(max(1, (os.cpu_count() or 1) // 2))

@@ -39,12 +39,12 @@ class CqlSelect:
     """What is read of each range, and how.
 
     Attributes:
-        columns: they must identify a row: all clustering columns, and those of the partition key that vary in a range.
+        columns: they must identify a row: all clustering columns, and the parts of the partition key that vary in a range.
         expressions: further selectors in CQL, which follow the columns.
-        order: that of the time within a named partition; None is the stored one.
+        order: the order of the times within a named partition; None is the stored one.
         is_reversed: without an ``order``, whether a named partition is read against its clustering order.
         limit: at most so many rows of a range will be used. More may arrive.
-        level: the consistency level; None is that of the session.
+        level: the consistency level; None uses the session's level.
         is_distinct: one row for each partition of a range of tokens. ``columns`` are then the partition key.
         recovers: whether reading continues after `ABORTED_READS`.
     """

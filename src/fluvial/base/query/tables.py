@@ -69,7 +69,7 @@ def reload_tables(session: Any) -> None:
 
 
 def stored_layouts(session: Any, keyspace: str, only: str | None = None) -> dict[str, ViewLayout]:
-    """Return the layouts of the tables of views by name, also of those that are no longer declared."""
+    """Return the layout of each view's table by its name, also if the view is no longer declared."""
     described = session.cluster.metadata.keyspaces.get(keyspace)
     tables = described.tables if described else {}
     comments = {name: table.options.get("comment") or "" for name, table in tables.items() if only in (None, name)}
@@ -81,7 +81,7 @@ def describe_table(session: Any, keyspace: str, name: str) -> QueryTable:
     """Return one table.
 
     Raises:
-        QueryError: there is no such table (the hint lists those that exist).
+        QueryError: there is no such table (the hint lists the existing tables).
     """
     space = session.cluster.metadata.keyspaces.get(keyspace)
     stored = space.tables.get(name) if space and name not in _INTERNAL else None

@@ -69,7 +69,7 @@ class StepWindows:
         return self.next_start(start + 1) if self.step.window_ms == self.step.length_ms else start + self.step.window_ms
 
     def _count_steps(self, local: I64) -> I64:
-        """Return the number of a window that starts at or shortly before each time. That of the origin is 0."""
+        """Return the number of a window that starts at or shortly before each time. The window at the origin has the number 0."""
         step = self.step
         if not step.months:
             return (local - step.origin_ms) // step.length_ms

@@ -21,8 +21,9 @@ from fluvial.base.results.plain_keys import find_plain_cells
 
 @dataclass(frozen=True, kw_only=True)
 class ViewQueryTable(QueryTable):
-    """Its ``columns`` are only those of the view. Its ``time`` is that of the hints, and may be empty.
+    """The table of a view, as queries see it.
 
+    ``columns`` leaves out the internal ones. ``time`` comes from the hints, and may be empty.
     ``filled_column`` is the further column that it has while its gaps are filled.
     """
 

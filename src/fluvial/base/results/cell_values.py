@@ -65,7 +65,7 @@ def _add_microseconds(
 ) -> pa.Array | None:
     """Return times whose cells lack only their microseconds; otherwise None. Most clocks have these, and JSON is slow.
 
-    ``positions`` are those of the column's member in ``exact``, or -1.
+    ``positions`` say where the column's member begins in ``exact``, and are -1 without it.
     """
     rows = np.flatnonzero(positions >= 0)
     texts = spans_from_arrow(exact)

@@ -1,4 +1,4 @@
-r"""Names the keys of a view, also those whose cells in Cassandra are shared with other keys.
+r"""Names the keys of a view, also if several keys have the same cells in Cassandra.
 
 A cell only approximates some values (see `results.layout`). Null and the text ``(null)`` have the same cell, for example, and
 so do two times within one millisecond. Their rows are in one partition, and only `EXACT` tells them apart.
@@ -54,7 +54,7 @@ def parse_name(name: object) -> str | None:
 
 
 def is_long_name(name: object) -> bool:
-    """Return whether a name is that of a text which is too long for its cell."""
+    """Return whether a name stands for a text that is too long for its cell."""
     return (
         isinstance(name, str)
         and name.endswith(LONG_KEY)

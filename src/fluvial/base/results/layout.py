@@ -17,7 +17,7 @@ The primary key has these approximations. Rows with equal cells follow the next 
     long texts and blobs       in the key, the beginning and a digest; in the order, the beginning
     empty text or blob         '(empty)', if it is the whole partition key
 
-The bucket is that of the time's cell, so a null time is in the first or in the last possible bucket.
+The bucket follows from the time's cell, so a null time is in the first or in the last possible bucket.
 """
 
 import dataclasses
@@ -45,7 +45,7 @@ ALL_EXACT = "{}"
 FIRST_MS = -62_135_596_800_000
 LAST_MS = 253_402_300_799_999
 # The hours of a view's series cover only the times in this range (epoch ms). Rows with null and infinite times are outside of it,
-# in the first and the last possible bucket. A series that has only those has its first hour after its last.
+# in the first and the last possible bucket. A series that has only such rows has its first hour after its last.
 CATALOGUED_MS = range(FIRST_MS + DAY_MS, LAST_MS + 1 - DAY_MS)
 # What users write for a null part of a key.
 NULL_KEY = "(null)"
@@ -125,7 +125,7 @@ class ViewLayout:
 
     Attributes:
         columns: the name and SQL type of each column of the view.
-        key: those in the partition key.
+        key: the columns in the partition key.
         time: a date or a timestamp. It is in the primary key, except in a top N without a bucket and a retention.
         bucket: the UTC day, month or year of ``time`` is in the partition key, as the date of its start.
         shards: the number of values of `SHARD`, from 0; 0 if there is no such column.
@@ -152,7 +152,7 @@ class ViewLayout:
 
     @classmethod
     def from_comment(cls, comment: str) -> Self | None:
-        """Return the layout in the comment of a table, or in the ``doc`` of a schema; None if it is not that of a view."""
+        """Return the layout in the comment of a table, or in the ``doc`` of a schema; None if it has no layout."""
         _, prefix, text = comment.rpartition(_COMMENT_PREFIX + '{"')
         if not prefix:
             return None

@@ -1,4 +1,4 @@
-"""Computes the cells of usual keys without DuckDB. They equal those of `results.rows.store_keys`."""
+"""Computes the cells of usual keys without DuckDB. `results.rows.store_keys` gives the same cells."""
 
 import re
 from collections.abc import Sequence

@@ -7,7 +7,10 @@ import pyarrow as pa
 
 
 def list_values(column: pa.ChunkedArray) -> list[Any]:
-    """Like ``to_pylist``. Times beyond the years 1 to 9999, such as 'infinity', become Python's least or greatest."""
+    """Return a column's values as a list.
+
+    Times beyond the years 1 to 9999, such as 'infinity', become Python's least or greatest.
+    """
     try:
         return list(column.to_pylist())
     except OverflowError, ValueError:

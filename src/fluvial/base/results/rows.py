@@ -110,7 +110,10 @@ def _build_table(layout: ViewLayout, cells: Mapping[str, Any]) -> pa.Table:
 
 
 def compute_cells(layout: ViewLayout, values: pa.Table, ids: I64, partition: int) -> dict[str, Any]:
-    """Like `store_rows`, but leave large strings and NumPy's arrays as they are. Fields need just these."""
+    """Return the cells of rows by column.
+
+    Unlike `store_rows`, it leaves large strings and NumPy's arrays as they are, which suffices for the fields of records.
+    """
     cells = _store_columns(layout, values, [name for name, _ in layout.columns])
     if layout.placed_columns:
         cells[PLACE] = values[PLACE]
@@ -258,7 +261,10 @@ def _write_store_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
 
 
 def restore_rows(layout: ViewLayout, cells: pa.Table) -> pa.Table:
-    """Return the exact values of those columns of the view that ``cells`` has, in the view's order. It must have `EXACT`."""
+    """Return the exact values of the view's columns that are among ``cells``, in the view's order.
+
+    ``cells`` must have `EXACT`.
+    """
     names = tuple(name for name, _ in layout.columns if name in cells.schema.names)
     if not names:
         return cells.select([])
@@ -282,7 +288,7 @@ def _write_restore_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
 
 
 def convert_for_readers(layout: ViewLayout, values: pa.Table) -> pa.Table:
-    """Return values in their `reader_type`. Other columns than those of the view stay as they are."""
+    """Return values in their `reader_type`. Columns that the view lacks stay as they are."""
     for name, sql_type in _list_nested_enums(layout):
         if (number := values.schema.get_field_index(name)) >= 0:
             [converted] = run_query(f"FROM input SELECT c0::{sql_type}::{reader_type(sql_type)}", [values[name]])

@@ -50,7 +50,7 @@ class DeadLetterError(FluvialError):
 
 @dataclass(frozen=True, slots=True)
 class RedriveFailure:
-    """Why a dead letter would fail again. Those of one ``kind`` are counted together."""
+    """Why a dead letter would fail again. Failures of one ``kind`` are counted together."""
 
     kind: str
     detail: str = ""
@@ -349,7 +349,7 @@ class DeadLetterLog:
         self.first_unreadable = ""
 
     def topics(self, only: Iterable[str] = ()) -> dict[str, int]:
-        """Return the topics that have a dead-letter topic, with its partition count; ``only`` selects some.
+        """Return the topics that have a dead-letter topic, with its partition count. ``only`` limits the result to some of them.
 
         Raises:
             DeadLetterError: a topic has no dead-letter topic.
@@ -366,7 +366,7 @@ class DeadLetterLog:
         return {n: counts[n] for n in names} if names else counts
 
     def sources_of(self, topics: Iterable[str]) -> dict[str, int]:
-        """Return the same for the external sources of some topics.
+        """Return the external sources of some topics, each with the partition count of its dead-letter topic.
 
         Raises:
             TransportError: Kafka does not answer.
@@ -404,6 +404,11 @@ class DeadLetterLog:
                     self.unreadable += 1
                 else:
                     yield letter
+
+    def read_letter(self, queue: str, partition: int, offset: int) -> StoredDeadLetter | None:
+        """Return the letter at an offset of a dead-letter topic; None if it is gone or unreadable. Raises like `letters`."""
+        records = list(read_range(self._kafka, queue, {partition: (offset, offset + 1)}))
+        return self._parse_letter(records[0][1], f"{queue}[{partition}]") if records else None
 
     def find_first_open(self, ends: Mapping[PartitionId, int]) -> dict[PartitionId, int]:
         """Return the offset of the first open letter before the end of each partition of a dead-letter topic, if it has one.
@@ -447,7 +452,7 @@ class DeadLetterLog:
         }
 
     def store_resolutions(self, resolutions: Resolutions) -> None:
-        """Store some, while no redrive can run.
+        """Record how some dead letters were handled. No redrive may run meanwhile.
 
         Raises:
             TransportError: Kafka does not accept them.

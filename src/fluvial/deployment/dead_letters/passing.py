@@ -30,7 +30,7 @@ def _list_topics(kafka: KafkaSettings, log: DeadLetterLog, name: str) -> Iterato
     queues = log.topics([name])
     topic = kafka.topic(name.removesuffix(SUFFIX))
     if not topic.endswith(SOURCE_SUFFIX):
-        # Shuffle topics are passed by their own name, task topics by that of their table.
+        # Shuffle topics are passed by their own name, task topics by their table's name.
         topic = remove_division_number(topic) if is_task_topic(topic) else topic
         yield topic, topic
     copy = topic.removesuffix(SOURCE_SUFFIX)

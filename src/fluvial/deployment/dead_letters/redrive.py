@@ -34,7 +34,7 @@ from fluvial.deployment.dead_letters.letters import (
     resolution_value,
     state_of,
 )
-from fluvial.deployment.dead_letters.rereading import read_rereadings
+from fluvial.deployment.dead_letters.redrive_locks import read_redrive_locks
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.errors import PublishError
 from fluvial.settings import KafkaSettings
@@ -83,7 +83,7 @@ class DeadLetterChecker(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RedriveRules:
-    """Which of the selected dead letters may be sent. Without ``check``, also those that would fail again."""
+    """Which of the selected dead letters may be sent. Without ``check``, a letter is also sent if it would fail again."""
 
     max_attempts: int
     check: DeadLetterChecker | None
@@ -187,7 +187,7 @@ class DeadLetterHandler:
         try:
             self._run("begin", self._publisher.__aenter__())
             # A rebuild that begins after this fences the publisher.
-            self._reread_topics = {rereading.topic for rereading in read_rereadings(self._kafka)}
+            self._reread_topics = {lock.topic for lock in read_redrive_locks(self._kafka)}
         except BaseException:
             self._runner.close()
             raise
@@ -223,7 +223,7 @@ class DeadLetterHandler:
         """Mark letters as discarded.
 
         Raises:
-            DeadLetterError: see `redrive`.
+            DeadLetterError: Kafka rejects the marks, or their transaction fails.
         """
         resolution = Resolution("discarded", self._now_ms(), reason)
         if refused := self._commit(self._resolution(letter, resolution) for letter in letters):

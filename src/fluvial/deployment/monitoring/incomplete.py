@@ -64,7 +64,7 @@ class IncompleteView:
 def find_incomplete_views(
     settings: Settings, views: Sequence[PlannedView], manifests: Mapping[StateId, Manifest] | None = None
 ) -> tuple[IncompleteView, ...]:
-    """Return the views that are incomplete, among some. The newest checkpoints are read unless they are given. Blocking.
+    """Return which of some views are incomplete. The newest checkpoints are read unless they are given. Blocking.
 
     Raises:
         FluvialError: Kafka does not answer.
@@ -158,7 +158,7 @@ def describe_worker_gaps(view: str, generation: int, manifests: Mapping[StateId,
     for place, manifest in manifests.items():
         component = manifest.values["components"].get(view)
         if component and component.get("generation", place.generation) == generation:
-            # Without a count of its own, that of the whole partition applies.
+            # Without a count of its own, the count of the whole partition applies.
             skipped_by_topic[place.topic] += component.get("skipped", manifest.values.get("skipped", 0))
     for topic, count in sorted(skipped_by_topic.items()):
         if count:

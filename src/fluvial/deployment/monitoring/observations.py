@@ -1,4 +1,4 @@
-"""What is observed of a deployment, as plain frozen values. Their JSON is that of ``/v1/status``."""
+"""What is observed of a deployment, as plain frozen values. ``/v1/status`` returns them as JSON."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
@@ -8,6 +8,7 @@ from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.deployment.ledger.ledger_counts import LedgerCounts
 
 if TYPE_CHECKING:
+    from fluvial.deployment.dead_letters.counting import OpenLetters
     from fluvial.deployment.monitoring.incomplete import IncompleteView
     from fluvial.deployment.monitoring.paused_inputs import FailingTask, PausedInput
     from fluvial.deployment.monitoring.paused_views import PausedView
@@ -67,6 +68,7 @@ class Inspection:
     problems: tuple[Problem, ...] = ()
     missing_parts: tuple[Problem, ...] = ()
     open_dead_letters: Mapping[str, int] = field(default_factory=dict)
+    dead_letter_reasons: "tuple[OpenLetters, ...]" = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +125,7 @@ class PartitionLag:
 
 @dataclass(frozen=True, slots=True)
 class GroupView:
-    """The group of the workers, sinks or copiers in one topic. ``state`` and ``members`` are those of the whole group.
+    """The group of the workers, sinks or copiers in one topic. ``state`` and ``members`` describe the whole group.
 
     A router has a group of its own for its offsets, with the role, state and members of the workers that run it.
 

@@ -61,7 +61,7 @@ POLL_SECONDS = 0.5
 CHECKPOINTS_SECONDS = 4.0
 TABLES_SECONDS = 30.0
 INCOMPLETE_VIEWS_SECONDS = 30.0
-# Topics with these roles belong to certain tables or views; that of alerts belongs to all.
+# Topics with these roles belong to certain tables or views; the topic of alerts belongs to all.
 _OWNED_ROLES = frozenset({"events", "rekeyed", "results", "dead-letter"})
 
 

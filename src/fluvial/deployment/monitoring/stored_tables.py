@@ -25,7 +25,7 @@ class StoredTableStatus:
     Attributes:
         rows: as a SELECT would count them.
         behind: how many records of its topic are newer than the checkpoints.
-        warnings: why some rows may differ from those of an external source.
+        warnings: why some rows may differ from the rows in an external source.
     """
 
     name: str

@@ -47,7 +47,7 @@ class ViewCost:
 
 
 def find_view_costs(manifests: Mapping[StateId, Manifest], views: Iterable[str]) -> tuple[ViewCost, ...]:
-    """Return the costs of those among some views that have any, the most expensive first."""
+    """Return the costs of some views, the most expensive first. A view without measurements is left out."""
     reports = defaultdict[str, list[Mapping[str, Any]]](list)
     for place, manifest in manifests.items():
         if place.is_seed or (usage := manifest.values.get(USAGE)) is None:
@@ -62,7 +62,7 @@ def find_view_costs(manifests: Mapping[StateId, Manifest], views: Iterable[str])
 
 
 def _sum_partitions(view: str, reports: list[Mapping[str, Any]]) -> ViewCost:
-    # After a rebuild, some checkpoints can still be those of the former plan.
+    # After a rebuild, some checkpoints can still belong to the replaced plan.
     newest = max(reports, key=lambda report: (report["generation"], report["at"]))
     total = MeasuredCost()
     slowed_by = None

@@ -66,7 +66,7 @@ def compare_table(
     for row in session.execute(query, (keyspace, spec.name)) if added else ():
         if row.column_name in added:
             types[row.column_name] = row.type
-            # Cassandra hides all cells with a write timestamp before the drop, and those of fluvial are not times.
+            # Cassandra hides all cells with a write timestamp before the drop, and fluvial's write timestamps are not times.
             if row.ms * 1000 > last_version(generation):
                 return TableChange(
                     replaced_because=f"column {row.column_name} was dropped by hand and would stay empty"

@@ -137,7 +137,10 @@ def _list_used_names(kafka: KafkaSettings, topics: Collection[str]) -> Iterator[
 
 
 def _find_key_names(event: bytes) -> Iterator[str]:
-    """In Avro, a text follows its length. That of a pseudonym is one byte, which is no part of a key's name."""
+    """Yield the names of the keys of an event's pseudonyms.
+
+    In Avro a length precedes each text, and tells a pseudonym from a part of a longer text.
+    """
     for match in PSEUDONYM.finditer(event.decode("latin-1")):
         if match.start() and event[match.start() - 1] == 2 * len(match[0]):
             yield match[1]

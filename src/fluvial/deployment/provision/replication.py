@@ -28,7 +28,7 @@ def choose_min_insync(replicas: int) -> int:
 
 
 def list_brokers(metadata: ClusterMetadata) -> list[int]:
-    """Return the ids of all brokers. Those that are down only appear as replicas."""
+    """Return the ids of all brokers. A broker that is down only appears as a replica."""
     partitions = (partition for topic in metadata.topics.values() for partition in topic.partitions.values())
     return sorted(set(metadata.brokers).union(*(partition.replicas for partition in partitions)))
 
@@ -51,7 +51,7 @@ def plan_reassignment(metadata: ClusterMetadata, topics: Collection[str], replic
 
 
 def count_nodes(session: Any) -> Counter[str]:
-    """Return the number of Cassandra's nodes in each data centre, including those that are down."""
+    """Return the number of Cassandra's nodes in each data centre, whether they are up or down."""
     return Counter(host.datacenter for host in session.cluster.metadata.all_hosts())
 
 

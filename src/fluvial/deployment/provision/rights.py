@@ -202,7 +202,7 @@ def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRig
     worker_output += [topic for topic, plan in plans.items() if plan.views]
     specs = topic_specs(catalog, kafka, worker)
     provisioned = [*names, *(spec.name for spec in specs)]
-    # Those of changing tables are left to the operator: workers cannot wait for a consumer group that they may not see.
+    # The operator trims changing tables: workers cannot wait for a consumer group that they may not see.
     trimmed_topics = [step.table.topic for plan in plans.values() for step in plan.tables if not step.table.primary_key]
     letter_topics = [topic for plan in plans.values() for topic in plan.kept_dead_letter_topics]
     trimming = (_topics([*trimmed_topics, *letter_topics], "Delete"), _topics([*letter_topics, handled], "Read"))

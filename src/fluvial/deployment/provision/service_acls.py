@@ -54,7 +54,7 @@ class _Access(NamedTuple):
 def require_worker_permissions(settings: Settings, divided: Catalog, acls: Sequence[AclBinding]) -> None:
     """Raise a `ProvisioningError` if a user whom the ACLs allow to be a worker could not be one in the division of a catalog.
 
-    After the switch, workers could not return to their former topics.
+    After the switch, workers could not return to their previous topics.
     """
     group = settings.worker.group
     for principal in _find_workers(settings, acls):

@@ -59,7 +59,10 @@ def _register(registry: Registry, subject: str, schema: Mapping[str, Any]) -> No
 
 
 def compare_table_schema(registry: Registry, subject: str, schema: Mapping[str, Any]) -> tuple[Any, bool] | None:
-    """Like `Registry.compare_with_latest`, but a renamed column need not read a dropped one whose name it has."""
+    """Return the latest schema of a subject and whether a table's schema can read it, or None if there is none.
+
+    Unlike in the registry's own check, a renamed column need not read a dropped one whose name it has.
+    """
     comparison = registry.compare_with_latest(subject, schema)
     if comparison is None or comparison[1]:
         return comparison
@@ -156,17 +159,17 @@ def list_unreadable_columns(registry: Registry, subject: str, schema: Mapping[st
 def _match_names(later: TableRules, rules: TableRules) -> dict[str, str]:
     """Return the columns that read the fields of another schema by an alias in either, by the names of these fields."""
     by_own_alias = {name: rules.new_names[name] for name in later.types if name in rules.new_names}
-    former_names = ((name, rules.new_names.get(former, former)) for former, name in later.new_names.items())
+    old_names = ((name, rules.new_names.get(old_name, old_name)) for old_name, name in later.new_names.items())
     return {
-        name: former for name, former in former_names if name not in rules.types and former in rules.types
+        name: old_name for name, old_name in old_names if name not in rules.types and old_name in rules.types
     } | by_own_alias
 
 
-def _list_endangered(former: TableRules, rules: TableRules, new_names: Mapping[str, str]) -> list[str]:
+def _list_endangered(older: TableRules, rules: TableRules, new_names: Mapping[str, str]) -> list[str]:
     def is_endangered(name: str) -> bool:
         new_name = new_names.get(name, name)
-        if new_name not in rules.types or (new_name in rules.not_null and name not in former.not_null):
+        if new_name not in rules.types or (new_name in rules.not_null and name not in older.not_null):
             return True
-        return not keeps_all_values(former.types[name].name, rules.types[new_name].name)
+        return not keeps_all_values(older.types[name].name, rules.types[new_name].name)
 
-    return list(filter(is_endangered, former.types))
+    return list(filter(is_endangered, older.types))

@@ -76,7 +76,7 @@ def _list_tables(session: CqlSession, keyspace: str) -> set[str]:
 
 
 def apply_migrations(session: CqlSession, keyspace: str, migrations: tuple[Migration, ...]) -> list[Finding]:
-    """Create the missing tables of migrations, also those that were dropped later.
+    """Create the missing tables of migrations, also if they were created before and then dropped.
 
     Raises:
         ProvisioningError: Cassandra rejects a statement.

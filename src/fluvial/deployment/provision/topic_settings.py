@@ -56,7 +56,7 @@ def find_unsafe_topics(admin: KafkaAdmin, specs: Sequence[TopicSpec]) -> list[Un
 
 
 def find_short_retentions(admin: KafkaAdmin, requirements: Mapping[str, RequiredRetention]) -> list[UnsafeTopic]:
-    """Compare the existing topics with their required retention, and warn about those that the user may not read."""
+    """Return the existing topics whose retention is too short. Warn if the user may not read the settings of a topic."""
     existing_topics = admin.find_partition_counts(requirements) if requirements else {}
     configs = admin.find_topic_configs(existing_topics)
     if hidden_topics := sorted(existing_topics.keys() - configs.keys()):
@@ -76,7 +76,7 @@ def find_short_retentions(admin: KafkaAdmin, requirements: Mapping[str, Required
 
 
 def raise_settings(admin: KafkaAdmin, unsafe_topics: Iterable[UnsafeTopic]) -> list[Finding]:
-    """Give some topics the settings that they need, and return those that were altered.
+    """Give some topics the settings that they need, and return a finding for each altered topic.
 
     A refusal is only a warning: a deployment that does not start would lose the records just the same.
     """
@@ -93,7 +93,7 @@ def raise_settings(admin: KafkaAdmin, unsafe_topics: Iterable[UnsafeTopic]) -> l
 
 
 def restore_retentions(admin: KafkaAdmin, kafka: KafkaSettings, topics: Collection[str]) -> None:
-    """Let Kafka's retention apply again to those of some topics that exist, because no worker will trim them."""
+    """Let Kafka's retention apply again to some topics, if they exist, because no worker will trim them."""
     for topic in sorted(admin.find_partition_counts(topics)):
         hours = choose_retention_hours(kafka, "dead-letter" if topic.endswith(DEAD_LETTER_SUFFIX) else "events")
         require_lease()

@@ -91,7 +91,7 @@ class TopicSpec:
 
 
 def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tuple[TopicSpec, ...]:
-    """Return all topics of the declarations and those of a worker group.
+    """Return the topics of the declarations, and the internal topics of a worker group.
 
     Raises:
         SettingsError: an entry of ``kafka.topic_partitions`` has no effect.
@@ -196,7 +196,7 @@ def ensure_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_second
 
 
 def create_missing_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: float = 30.0) -> None:
-    """Like `ensure_topics`, without reading the settings of the existing ones."""
+    """Create the topics that do not exist. Unlike `ensure_topics`, it does not read the settings of the others."""
     existing = _existing(admin, set(), timeout_seconds)
     if missing := [spec for spec in specs if spec.name not in existing]:
         ensure_topics(admin, missing, timeout_seconds)
@@ -325,7 +325,7 @@ def _requests(specs: Iterable[TopicSpec]) -> list[list[TopicSpec]]:
 
 
 def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: float) -> dict[str, TopicSpec]:
-    """Create topics and return them by name, except those that another process has created meanwhile.
+    """Create topics and return them by name. A topic that another process has created meanwhile is left out.
 
     If the server rejects the settings of a topic, it is created and returned with fewer.
     """
@@ -362,7 +362,7 @@ def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: flo
 
 
 def _settings_to_omit(spec: TopicSpec, reason: str) -> Set[str]:
-    """Return the settings to try without: those that the server names, else the optional ones, else `MIN_INSYNC`."""
+    """Return the settings to try without: the ones that the server names, else the optional ones, else `MIN_INSYNC`."""
     optional = {*OPTIONAL, SIZE_RETENTION} & spec.config.keys()
     # MSK Serverless has a fixed value for it. It protects data, so it is the last setting to be omitted.
     insync = {MIN_INSYNC} & spec.config.keys()

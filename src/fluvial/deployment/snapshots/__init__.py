@@ -5,5 +5,5 @@ folder     how `storage.url` and backups store it
 capture    reads one from the running deployment
 in-flight records      the records that its checkpoints have not read
 records    what Kafka remembers for the next one
-keeper     takes and removes those in `storage.url`, and keeps their files
+keeper     takes and removes the snapshots in `storage.url`, and keeps their files
 """

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 from fluvial.base.formats.avro.schema import RegistryUnavailableError
@@ -25,8 +26,7 @@ from fluvial.deployment.snapshots.model import (
     choose_tables,
     group_by_table,
 )
-from fluvial.deployment.snapshots.saved_views import capture_rows
-from fluvial.errors import LostFileError
+from fluvial.errors import FluvialError, LostFileError, UnknownFormatError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, read_topic, select_newest
 from fluvial.stream_apps.checkpoints.segments import replace_segments
@@ -36,6 +36,8 @@ from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTabl
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.applied import read_applied_files
 from fluvial.stream_apps.views.messages.deletion_marks import DELETION_HEADER
+from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder, list_required_views
+from fluvial.stream_apps.views.saved.selection import list_expiring_views
 from fluvial.stream_apps.views.tables.history import TableHistory, find_accepted_retention
 from fluvial.stream_apps.views.tables.origin_offsets import find_least_offsets
 from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
@@ -58,7 +60,7 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
     begun_ms = settings.clients.now_ms()
     deployment = read_deployment(settings)
     checkpoints = load_checkpoints(settings, store, deployment)
-    rows = capture_rows(settings, store.storage, checkpoints, deployment)
+    rows = _capture_rows(settings, store.storage, checkpoints, deployment)
     logs = read_logs(settings, sorted({one.topic for one in checkpoints})) if checkpoints else {}
     in_flight, tail_gap = capture_in_flight(settings, logs, _find_in_flight_starts(checkpoints, logs))
     # After the in-flight records: an undo takes back each DELETE from this time on, so the snapshot must have none of their
@@ -205,3 +207,54 @@ def _find_first_change(
         if may_precede_events or changes_rows(topic, record):
             complete_ms = min(complete_ms, record.timestamp)
     return complete_ms
+
+
+@dataclass(frozen=True, slots=True)
+class CapturedRows:
+    """The saved rows of each view in a snapshot, and for each view whose rows are not current, the reason."""
+
+    views: dict[str, SavedView] = field(default_factory=dict)
+    gaps: dict[str, str] = field(default_factory=dict)
+
+
+def _capture_rows(
+    settings: Settings,
+    storage: FileStorage | None,
+    checkpoints: Sequence[SavedCheckpoint],
+    deployment: DeploymentRecord,
+) -> CapturedRows:
+    """Bring the saved rows of the views up to date, and return them. Blocking.
+
+    Call it after the checkpoints are read, so that no event has expired without its rows.
+    """
+    captured = CapturedRows()
+    if storage is None:
+        return captured
+    names = {name for one in checkpoints for name in list_expiring_views(one.state) if not deployment.is_removed(name)}
+    for name in sorted(names.union(list_required_views(storage))):
+        gap = _save(settings, storage, name)
+        folder = ViewFolder(storage, name)
+        if folder.saved is not None:
+            captured.views[name] = SavedView(folder.saved, storage)
+        elif name in names and _has_published(settings, name):
+            gap = gap or folder.damage or "they are not saved yet"
+        if gap:
+            captured.gaps[name] = gap
+    return captured
+
+
+def _save(settings: Settings, storage: FileStorage, view: str) -> str:
+    """Return why that is impossible, if it is. The tables still need their snapshot then."""
+    from fluvial.stream_apps.views.saved.saving import save_rows  # loads DuckDB
+
+    try:
+        return save_rows(settings, storage, view)
+    except UnknownFormatError:
+        raise
+    except FluvialError as error:
+        return error.message
+
+
+def _has_published(settings: Settings, view: str) -> bool:
+    logs = read_logs(settings, [settings.kafka.topic(f"fluvial.{view}")])
+    return any(any(log.end_offsets) for log in logs.values())

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 from fluvial.base.formats.durations import DAY_MS
-from fluvial.base.formats.versions import CHECKPOINT, FORMAT_FIELD, SNAPSHOT
+from fluvial.base.formats.versions import CHECKPOINT, SNAPSHOT
 from fluvial.base.transport.deployment import decode_deployment, encode_deployment
 from fluvial.deployment.snapshots.in_flight import InFlightRecords
 from fluvial.deployment.snapshots.model import SavedCheckpoint, Snapshot, SnapshotSummary, SnapshotTable
@@ -30,11 +30,11 @@ from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import decode_array, encode_array
 from fluvial.stream_apps.log.bounds import Log
+from fluvial.stream_apps.upgrade.manifests import upgrade_state
 from fluvial.stream_apps.views.saved.folder import SavedRows, SavedView
 
 log = logging.getLogger(__name__)
 
-FORMAT = 1
 # After this time, the writer of a snapshot without a summary is taken for dead.
 UNFINISHED_MS = DAY_MS
 _ID_FORMAT = "%Y%m%d-%H%M%S-%f"
@@ -63,7 +63,7 @@ class SnapshotFolder:
         self._folder = f"{storage.root}/snapshots"
 
     def list_ids(self) -> list[str]:
-        """Return all ids, the oldest first, also those of unfinished and damaged snapshots."""
+        """Return the ids of all snapshots, the oldest first. Unfinished and damaged snapshots are included."""
         matches = map(_PATH.fullmatch, self.storage.list_sizes(self._folder))
         return sorted({match["id"] for match in matches if match})
 
@@ -187,7 +187,7 @@ class SnapshotFolder:
         return f"{self._folder}/{snapshot_id}.{part}.gz"
 
     def _write(self, snapshot_id: str, part: str, document: Mapping[str, Any]) -> None:
-        text = json.dumps({FORMAT_FIELD: FORMAT, **document}, separators=(",", ":"))
+        text = json.dumps(SNAPSHOT.add_version(document), separators=(",", ":"))
         self.storage.overwrite(self._locate(snapshot_id, part), gzip.compress(text.encode(), 1, mtime=0))
 
     def _read_document(self, snapshot_id: str, part: str) -> dict[str, Any] | None:
@@ -199,8 +199,7 @@ class SnapshotFolder:
             document: dict[str, Any] = SNAPSHOT.parse(gzip.decompress(content), location)
         except gzip.BadGzipFile, EOFError, zlib.error, json.JSONDecodeError:
             raise LostFileError(f"the snapshot {location} is damaged", hint=_LIST_HINT) from None
-        del document[FORMAT_FIELD]
-        return document
+        return SNAPSHOT.remove_version(document, location)
 
     def _read_summary(self, snapshot_id: str) -> SnapshotSummary | None:
         if (document := self._read_document(snapshot_id, "summary")) is None:
@@ -217,12 +216,11 @@ class SnapshotFolder:
         return document
 
     def _decode_checkpoint(self, stored: Mapping[str, Any], files: Mapping[str, Any]) -> SavedCheckpoint:
-        state = stored["state"]
-        CHECKPOINT.require_known(state, str(self.storage))
+        CHECKPOINT.require_known(stored["state"], str(self.storage))
+        state = upgrade_state(stored["state"])
         for component in state["components"].values():
-            CHECKPOINT.require_known(component, str(self.storage))
             component["arrays"] = {name: self._decode_part(part, files) for name, part in component["arrays"].items()}
-        return SavedCheckpoint(**stored)
+        return SavedCheckpoint(**{**stored, "state": state})
 
     def _decode_part(self, part: Mapping[str, Any], files: Mapping[str, Any]) -> Any:
         if "file" in part:
@@ -245,7 +243,7 @@ def _encode_checkpoint(checkpoint: SavedCheckpoint, root: str) -> dict[str, Any]
         "topic": checkpoint.topic,
         "partition": checkpoint.partition,
         "source": checkpoint.source,
-        "state": {**checkpoint.state, "components": components},
+        "state": CHECKPOINT.add_version({**checkpoint.state, "components": components}),
     }
 
 

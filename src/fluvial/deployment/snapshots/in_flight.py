@@ -31,7 +31,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.table_lists import decode_array, encode_array
 from fluvial.stream_apps.log.bounds import Log
 
-# They are in memory, also in that of the worker that takes the daily snapshot.
+# They are in memory, also in the worker that takes the daily snapshot.
 MAX_IN_FLIGHT_BYTES = 128 << 20
 # Disconnecting waits for the last fetch, which finds no records.
 FETCH_WAIT_MS = 5
@@ -43,7 +43,7 @@ class InFlightRecords:
 
     Attributes:
         batches: in the order of their offsets within each partition.
-        schemas: those with which they are written, by the text of their id or GUID.
+        schemas: the schemas with which the records are written, by the text of their id or GUID.
     """
 
     batches: Sequence[RecordColumns] = ()
@@ -98,7 +98,7 @@ async def _read_batches(settings: Settings, ranges: Mapping[PartitionId, tuple[i
 
 
 def _copy_records(records: RecordColumns) -> RecordColumns:
-    """Return records with a buffer of their own. That of a fetch also has earlier ones, which may be erased."""
+    """Return records with a buffer of their own. The buffer of a fetch also has earlier records, which may be erased."""
     if not len(records):
         return columns_of(records.topic, records.partition, [], records.next_offset)
     starts = [int(spans.start[0]) for spans in (records.key, records.value) if spans.length[0] >= 0]

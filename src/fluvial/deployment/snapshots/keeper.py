@@ -95,7 +95,7 @@ class SnapshotKeeper:
             self._settle_links()
 
     def remove_for_erasure(self) -> None:
-        """Remove all snapshots, and outdate those that are being taken or are in backups."""
+        """Remove all snapshots, and outdate any that are being taken or are in backups."""
         # First, so that no record of an interrupted command can stand for this erasure.
         for erasure_store in self._erasure_stores:
             erasure_store.delete([record.number for record in erasure_store.read()])

@@ -17,9 +17,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Self
 
-from fluvial.base.formats.versions import FORMAT_FIELD, SNAPSHOT
+from fluvial.base.formats.versions import SNAPSHOT
 from fluvial.base.transport.messages import write_records
-from fluvial.deployment.snapshots.folder import FORMAT
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.storage import FileStorage
@@ -33,7 +32,7 @@ _PATH = re.compile(r".*/(?P<number>\d+)\.json")
 
 @dataclass(frozen=True, slots=True)
 class ErasedColumn:
-    """The column of a table in which ids were erased. Its ``names`` include the former ones."""
+    """The column of a table in which ids were erased. Its ``names`` include the old ones."""
 
     names: Sequence[str]
     type: str
@@ -77,7 +76,7 @@ class KeptErasure:
     def encode(self) -> bytes:
         """Return its stored form."""
         document = {
-            FORMAT_FIELD: FORMAT,
+            **SNAPSHOT.add_version({}),
             "number": self.number,
             "previous_number": self.previous_number,
             "mark": json.loads(self.scope.mark.to_json()),

@@ -56,7 +56,7 @@ class SnapshotSummary:
 
     Attributes:
         complete_through_ms: its tables have all records that Kafka had acknowledged before. None if that is unknown.
-        erasure_number: that of the last erasure before it. After a later one, it may have an erased id.
+        erasure_number: the number of the last erasure before it. After a later one, it may have an erased id.
         unsaved_views: why it lacks the current rows of views whose events expire, by view.
         tail_gap: why it has no in-flight records, so that its views cannot continue; empty if it has them.
     """
@@ -86,7 +86,7 @@ class SavedCheckpoint:
 
     Attributes:
         source: "checkpoint"; "seed" of an unfinished rebuild; or "list" of a table whose checkpoint is lost.
-        state: as in a checkpoint, with a `StoredFile` or `StoredGroup` in place of segments.
+        state: the content of a checkpoint, with a `StoredFile` or `StoredGroup` in place of segments.
     """
 
     topic: str
@@ -175,7 +175,7 @@ class RestoredTable:
         schema: the one that was registered then, if that is known.
         rebuild: for an undo, the table's last rebuild as of the snapshot. Later edits and expiry marks then have no effect.
         is_log_truncated: Kafka was set back since, even if the log has grown past these rows again.
-        undone_writes: those that an undo takes back. ``rebuild`` has their statements.
+        undone_writes: the writes that an undo takes back. ``rebuild`` has their statements.
         revived_ms: the times of the writes that were undone, but are in these rows.
         is_before_erasure: they may have an id that was erased since.
         erasures: by partition, the marks that are applied to its rows and frozen states before anything else.
@@ -202,7 +202,7 @@ def list_stored_files(component: Mapping[str, Any]) -> list[StoredFile]:
 def choose_tables(
     checkpoints: Iterable[SavedCheckpoint], deployment: DeploymentRecord
 ) -> dict[TablePartitionId, ListedTable]:
-    """Return the newest state of each partition. A table may also be in a seed, or in the checkpoints of a former topic."""
+    """Return the newest state of each partition. A table may also be in a seed, or in the checkpoints of a replaced topic."""
     tables = sorted((table for one in checkpoints for table in one.list_tables()), key=lambda table: table.progress)
     partition_counts = {table.name: table.partitions for table in tables if table.partitions}
     return {

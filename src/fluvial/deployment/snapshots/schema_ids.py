@@ -36,8 +36,8 @@ class TopicSchemas:
     """The schemas of the records of a topic before ``end_offsets``.
 
     Attributes:
-        version_ids: those of the versions of its subject.
-        schemas: by id, also those of deleted versions.
+        version_ids: the schema ids of the versions of its subject.
+        schemas: the schemas by id, including deleted versions.
     """
 
     topic_id: str
@@ -71,7 +71,7 @@ def read_recorded_schemas(settings: Settings) -> dict[str, TopicSchemas]:
 
 
 def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged_views: Collection[str] = ()) -> None:
-    """Add the present versions of the recorded topics, and of those of a catalog. A failure is only logged."""
+    """Record the present schemas of the topics that have a record, and of a catalog's topics. A failure is only logged."""
     if not settings.storage.url:
         return
     with optional_step(log, "a lost registry could not be given its newest schemas again"):

@@ -33,7 +33,7 @@ from fluvial.deployment.stores.sink_progress import (
     read_sink_progress,
     write_sink_progress,
 )
-from fluvial.deployment.stores.topics import first_offsets, mark_topics, truncated_partitions
+from fluvial.deployment.stores.topics import first_offsets, read_topic_ends, truncated_partitions
 from fluvial.errors import FluvialError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -61,7 +61,7 @@ class Loss:
         view: its name.
         kind: what has happened.
         reason: the same for people.
-        generation: that of the progress records. In a higher one, the loss is over.
+        generation: the generation of the progress records. In a higher one, the loss is over.
         stops_services: whether further rows would be wrong. Otherwise earlier ones are missing.
         topic: the topic to which it has happened; empty for a table.
     """
@@ -86,7 +86,7 @@ class StoreLostError(FluvialError):
 def find_losses(settings: Settings, catalog: Catalog, trusted_names: Collection[str] = ()) -> list[Loss]:
     """Return the losses of the configured views. Blocking; changes nothing. Missing topics and tables are no losses.
 
-    See `StoreCheck.find_losses` for ``trusted_names``.
+    The tables of ``trusted_names`` are only sampled if their progress records are missing, or show a loss.
 
     Raises:
         CassandraError, TransportError: a server does not answer, or denies access.
@@ -167,7 +167,7 @@ class StoreCheck:
         # A backup of the keyspace brings back older progress records, which fit its rows.
         self._last_written: dict[str, WrittenOffsets] = {}
         self._progress: dict[str, SinkProgress] = {}
-        #: Those whose part of the last `find_losses` has failed. Only a background task goes on after that.
+        #: The views whose part of the last `find_losses` has failed. Only a background task goes on after that.
         self.failed_names: set[str] = set()
         # Of the result topics in the running check.
         self._committed_offsets: dict[PartitionId, int] = {}
@@ -188,22 +188,22 @@ class StoreCheck:
             stored = self._read_progress(self._views)
             if not stored:
                 return []
-            current = mark_topics(self._admin, {topic for view in self._views for topic in self._inputs(view)})
+            current = read_topic_ends(self._admin, {topic for view in self._views for topic in self._inputs(view)})
             return self._source_losses(stored, current)
 
     def list_names(self) -> list[str]:
         """Return the names of the views."""
         return [view.name for view in self._views]
 
-    def take_over(self, former: "StoreCheck") -> list[str]:
+    def take_over(self, replaced: "StoreCheck") -> list[str]:
         """Continue the check of an earlier revision. Return the names that are new since then, or have another rebuild."""
-        former_names = set(former.list_names())
+        replaced_names = set(replaced.list_names())
         unchanged_names = {
             name
-            for name in former_names.intersection(self.list_names())
-            if former._deployment.rebuilds.get(name) == self._deployment.rebuilds.get(name)
+            for name in replaced_names.intersection(self.list_names())
+            if replaced._deployment.rebuilds.get(name) == self._deployment.rebuilds.get(name)
         }
-        self._last_written = {name: noted for name, noted in former._last_written.items() if name in unchanged_names}
+        self._last_written = {name: noted for name, noted in replaced._last_written.items() if name in unchanged_names}
         return [name for name in self.list_names() if name not in unchanged_names]
 
     def find_losses(self, names: Collection[str] | None = None, trusted_names: Collection[str] = ()) -> list[Loss]:
@@ -219,7 +219,7 @@ class StoreCheck:
             views = [view for view in self._views if names is None or view.name in names]
             stored = self._read_progress(views)
             topics = {view.name: (*self._inputs(view), view.result_topic) for view in views}
-            current = mark_topics(self._admin, {topic for own in topics.values() for topic in own})
+            current = read_topic_ends(self._admin, {topic for own in topics.values() for topic in own})
             losses = self._source_losses(stored, current)
             result_topics = [view.result_topic for view in views if view.result_topic in current]
             places = partitions_of({topic: len(current[topic].ends) for topic in result_topics})
@@ -301,7 +301,7 @@ class StoreCheck:
             self._idle_readers.append(reader)
 
     def _read_progress(self, views: Sequence[ResultTable]) -> dict[str, SinkProgress]:
-        """Return the progress records by view, except those that a higher generation has outdated."""
+        """Return the progress records by view. A record that a higher generation has outdated is left out."""
         names = [view.name for view in views] if self.is_provisioned else []
         stored = read_all_sink_progress(self._session, self._keyspace, names) if names else {}
         return {name: m for name, m in stored.items() if m.generation >= self._deployment.row_generation(name)}
@@ -322,7 +322,7 @@ class StoreCheck:
                 if (topic, noted, present) not in changes:
                     changes[topic, noted, present] = self._find_change(topic, noted, present)
                 change = changes[topic, noted, present]
-                # Without checkpoints, a complete log gives the same rows again. That of a resize lacks all earlier records.
+                # Without checkpoints, a complete log gives the same rows again. The log after a resize lacks all earlier records.
                 is_moved = bool(view.routed_topics and self._deployment.division.version_base)
                 if change and (topic in sources or is_moved or self._has_deleted_records(sources, current)):
                     losses.append(Loss(view.name, *change, progress.generation, stops_services=True, topic=topic))
@@ -398,7 +398,7 @@ class StoreCheck:
     def _is_in_new_keyspace(self, result: ResultTable) -> bool:
         """Return whether a view that sinks have written has neither rows nor progress records.
 
-        That needs no record of its topic.
+        This check needs no record of its topic.
         """
         rebuild = self._deployment.view_rebuild(result.name)
         is_being_replaced = rebuild.status != "done" and rebuild.frozen_rows is None

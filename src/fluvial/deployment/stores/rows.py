@@ -58,7 +58,7 @@ class RowSampler:
         spec = self.result.spec
         stored = stored_layouts(self.session, self.settings.cassandra.keyspace, only=spec.name).get(spec.name)
         if (stored and stored.comment) != spec.note:
-            return None  # the table is that of another declaration
+            return None  # the table belongs to another declaration
         begins = {first, max(first, committed - SAMPLE_RECORDS)} if first < committed else set()
         samples = [(partition, begin, min(begin + SAMPLE_RECORDS, committed)) for begin in sorted(begins)]
         self._shares.update({sample: self._sample(*sample) for sample in samples if sample not in self._shares})

@@ -7,8 +7,8 @@ from fluvial.deployment.stores.sink_progress import TopicEnds
 from fluvial.errors import TransportError
 
 
-def mark_topics(admin: KafkaAdmin, topics: Collection[str]) -> dict[str, TopicEnds]:
-    """Return the ends of those topics that exist.
+def read_topic_ends(admin: KafkaAdmin, topics: Collection[str]) -> dict[str, TopicEnds]:
+    """Return the ends of some topics. A topic that does not exist is left out.
 
     Raises:
         TransportError: Kafka does not answer, or denies access.

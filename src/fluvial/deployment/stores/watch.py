@@ -41,7 +41,10 @@ class StoreWatch:
         self._try_checking(lambda: None)
 
     def check_next_tables(self) -> None:
-        """Like `check`, for the tables whose turn it is. It raises any error."""
+        """Look for losses in the tables whose turn it is, and store their progress records.
+
+        Unlike `check`, it raises any error.
+        """
         self._check_tables(self._take_turn)
 
     def _take_turn(self) -> list[str]:
@@ -79,10 +82,10 @@ class StoreWatch:
         `fluvial apply` waits for this, so unchanged tables without a loss await their turn.
         """
         with self._checking:
-            former = self._check
-            former.close()
+            replaced = self._check
+            replaced.close()
             self._check = check
-        self._try_checking(lambda: [*check.take_over(former), *(loss.view for loss in self._losses)])
+        self._try_checking(lambda: [*check.take_over(replaced), *(loss.view for loss in self._losses)])
 
     def repeat_in(self, app: BatchApp, tasks: BackgroundTasks) -> None:
         """Check regularly while an app runs."""

@@ -1,7 +1,7 @@
 """Audit the copy of an external topic: convert its source again, and compare the events.
 
-Copiers may run meanwhile. The position is read first, then the ends of the copy, then those of the source. So the copy must have
-the events of all records before the position, and can only have those of records that are read.
+Copiers may run meanwhile. The position is read first, then the copy's ends, then the source's ends. So the copy must have
+the events of all records before the position, and can only have the events of records that are read.
 """
 
 import asyncio
@@ -97,8 +97,8 @@ class _CopyScan:
     """Adds the events of a copy to a comparison.
 
     Attributes:
-        first_timestamps: that of the oldest record of each partition.
-        schema_ids: those of the events.
+        first_timestamps: the timestamp of the oldest record of each partition.
+        schema_ids: the ids of the schemas with which the events are written.
         redriven: the number of events that are left out, because they were made from dead letters.
     """
 
@@ -180,7 +180,7 @@ class _SourceScan:
         self._next_offsets[records.partition] = int(records.offset[-1]) + 1
 
     def _drop_dead_lettered(self, records: RecordColumns) -> RecordColumns:
-        """Such a record may fit now, as when its schema was unknown. The timestamp tells it from one of a former source."""
+        """Such a record may fit now, as when its schema was unknown. The timestamp excludes records of a replaced source."""
         if not (timestamps := self._letters.get(records.partition)):
             return records
         places = zip(records.offset.tolist(), records.timestamp.tolist(), strict=True)

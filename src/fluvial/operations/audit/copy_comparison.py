@@ -1,4 +1,4 @@
-"""Compare the events of a copy with those that follow from its source.
+"""Compare the events of a copy with the events that follow from its source.
 
 Events do not name their records, and several records may give the same event. So both sides are multisets of 64-bit digests,
 which DuckDB compares on disk.
@@ -40,7 +40,7 @@ CREATE TABLE copied (
     part INT, "offset" BIGINT, time BIGINT, key UBIGINT, digest UBIGINT, appended BIGINT, is_erased BOOLEAN)"""
 
 # Each record puts an event between `fewest` and `most` times into the copy, depending on the variant that has converted it.
-# If all variants give it events, but none is in the copy, those of the first variant are required.
+# If all variants give it events, but none is in the copy, the events of the first variant are required.
 _EXPECTED = """
 CREATE TABLE present AS SELECT digest, count(*) AS copies, min(appended) AS appended FROM copied GROUP BY digest;
 CREATE TABLE expected AS
@@ -98,7 +98,10 @@ class CopyDifference:
 
 @dataclass(frozen=True, slots=True)
 class CopyOutcome:
-    """Numbers of events. Those that are only on one side without being ``differences`` cannot be verified."""
+    """The numbers of compared events.
+
+    An event that is only on one side, but not among the ``differences``, cannot be verified.
+    """
 
     equal: int = 0
     only_in_source: int = 0
@@ -129,7 +132,7 @@ class CopyComparison:
     def add_converted(self, partition: int, variants: Sequence[EncodedEvents], position: int) -> None:
         """Add the events of some records of the source, by each declaration that may have converted them.
 
-        Those from the offset ``position`` on need not be copied yet.
+        The records from the offset ``position`` on need not be copied yet.
         """
         for variant, events in enumerate(variants):
             self._append("converted", partition, events, [variant, len(variants), events.offset < position])
@@ -184,7 +187,7 @@ def open_comparison() -> Iterator[CopyComparison]:
     """Provide an empty comparison in a temporary folder.
 
     Raises:
-        AuditError: that has no space.
+        AuditError: the disk of that folder is full.
     """
     with (
         tempfile.TemporaryDirectory(prefix="fluvial-audit-") as folder,

@@ -1,4 +1,4 @@
-"""Finds the alerts that would begin or end, by the rules with which `ViewAlerts` takes over those of its predecessor."""
+"""Finds the alerts that would begin or end, by the rules with which `ViewAlerts` takes over the deployed view's alerts."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -45,17 +45,17 @@ class AlertComparison:
         self._frozen = frozen
 
     def compare(
-        self, active: Sequence[Alert], former_key: Sequence[str] | None, now_ms: int, limit: int
+        self, active: Sequence[Alert], deployed_key: Sequence[str] | None, now_ms: int, limit: int
     ) -> AlertDifferences:
-        """Return the differences to the ``active`` alerts. ``former_key`` has the new names, and is None for a new view."""
+        """Return the differences to the ``active`` alerts. ``deployed_key`` has the new names, and is None for a new view."""
         run = self._connection.execute
         columns = {name: [getattr(alert, name) for alert in active] for name in _ACTIVE.names}
         self._connection.register("active_alerts", pa.table(columns, _ACTIVE))
         run(f"CREATE TEMP VIEW wanted_alerts AS {self._select_wanted()}")
         has_time = self._view.time is not None
         run(_CHANGES.format(has_time=has_time, recent_ms=now_ms - RECENT_MS, suppressed=quote_text(SUPPRESSED)))
-        if former_key is not None:
-            unsettled_keys = f"FROM ({self._rows.select('unsettled')}) SELECT {_write_key(former_key)}"
+        if deployed_key is not None:
+            unsettled_keys = f"FROM ({self._rows.select('unsettled')}) SELECT {_write_key(deployed_key)}"
             run(f"DELETE FROM alert_changes WHERE key IN ({unsettled_keys})")  # noqa: S608 -- quoted
         counts = dict(run("FROM alert_changes SELECT kind, count(*) GROUP BY kind").fetchall())
         in_turns = "row_number() OVER (PARTITION BY kind ORDER BY key, time_ms), kind"

@@ -1,6 +1,6 @@
 """Compares two versions of a view's rows in DuckDB. No server is contacted, and only the examples reach Python.
 
-Rows are matched in two rounds: first those that agree in all common columns, and then the others by their identity.
+Rows are matched in two rounds: first by their values in all common columns, and then the remaining ones by their identity.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,7 +19,7 @@ from fluvial.stream_apps.plan.views.nodes import is_number
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.rounded_columns import find_rounded_columns, has_doubles
 
-# "unsettled" has versions of the former rows that workers have changed meanwhile, and "latest" the last version of each.
+# "unsettled" has versions of the deployed rows that workers have changed meanwhile, and "latest" the last version of each.
 Side = Literal["before", "after", "unsettled", "latest"]
 _SIDES: tuple[Side, ...] = ("before", "after", "unsettled", "latest")
 _TIME_TYPES = ("DATE", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE")
@@ -216,19 +216,19 @@ class RowComparison:
 
 def _list_columns(view: PlannedView, edit: ViewEdit | None) -> Iterator[ColumnDifference]:
     """Yield the columns of the new version, and then the dropped ones."""
-    former_types = dict(edit.renamed.columns) if edit else {}
-    former_names = {name: name for name in former_types}
-    former_names |= {new: old for old, new in edit.new_names.items()} if edit else {}
+    deployed_types = dict(edit.renamed.columns) if edit else {}
+    old_names = {name: name for name in deployed_types}
+    old_names |= {new: old for old, new in edit.new_names.items()} if edit else {}
     types = view.layout.sql_types
-    for name in types | former_types:
-        yield ColumnDifference(name, types.get(name), former_names.get(name), former_types.get(name))
+    for name in types | deployed_types:
+        yield ColumnDifference(name, types.get(name), old_names.get(name), deployed_types.get(name))
 
 
 def _choose_identity(view: PlannedView, edit: ViewEdit) -> tuple[str, ...] | None:
-    """Return the columns that say which former row a new one replaces; None if there are none. A single row needs no column."""
-    former = edit.renamed
-    common_names = former.sql_types.keys() & view.layout.sql_types.keys()
-    if not common_names >= {*former.key, *filter(None, [former.time])}:
+    """Return the columns that say which deployed row a new one replaces; None if there are none. A single row needs no column."""
+    deployed = edit.renamed
+    common_names = deployed.sql_types.keys() & view.layout.sql_types.keys()
+    if not common_names >= {*deployed.key, *filter(None, [deployed.time])}:
         return None
     traits = view.original.nodes[-1].traits
     names = {output: name for name, output in view.output_by_name.items() if name in common_names}
@@ -280,7 +280,7 @@ def _write_difference(column: ColumnDifference, name: str) -> str:
 
 
 def _write_distance(column: ColumnDifference, name: str) -> str:
-    """Like `_write_difference`, for a column whose doubles may differ in their last digits."""
+    """Return the condition that a column differs in the rows ``b`` and ``a`` by more than the last digits of its doubles."""
     differs = _write_difference(column, name)
     old_value, new_value = (_write_comparable(column, f"{side}.{name}", "DOUBLE") for side in "ba")
     if _are_numbers(column):

@@ -33,7 +33,7 @@ def read_tables(settings: Settings, catalog: Catalog, views: Sequence[PlannedVie
 
 
 class QueriedRows:
-    """The rows of some views, in a connection of their own. ``views`` come after those that they read."""
+    """The rows of some views, in a connection of their own. Each of the ``views`` comes after its sources."""
 
     def __init__(self, connection: Any, views: Sequence[PlannedView], report: ReportProgress) -> None:
         self._connection = connection

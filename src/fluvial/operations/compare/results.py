@@ -12,7 +12,7 @@ PrintedRow = Mapping[str, str | None]
 class ColumnDifference:
     """In how many of the rows that both versions have a column gets another value. A missing column counts as null.
 
-    The former name and type are None for a new column, and the type for a dropped one.
+    ``former_name`` and ``former_type`` describe the deployed column, and are None for a new one. A dropped one has no ``type``.
     """
 
     name: str
@@ -24,7 +24,7 @@ class ColumnDifference:
 
 @dataclass(frozen=True, slots=True)
 class RowExample:
-    """A row before and after the edit. Both use the new names, and ``columns`` are those that change."""
+    """A row before and after the edit. Both use the new names, and ``columns`` names the changed values."""
 
     kind: Literal["added", "removed", "changed"]
     before: PrintedRow | None
@@ -39,7 +39,7 @@ class RowDifferences:
     Attributes:
         rounded: the unchanged rows in which a sum of doubles differs by so little that the order of its terms can explain it.
         not_compared: the rows that workers have changed at the moment of the comparison.
-        matched_by: the columns that tell which former row a new one replaces.
+        matched_by: the columns that tell which deployed row a new one replaces.
     """
 
     added: int = 0
@@ -88,7 +88,7 @@ class ViewPreview:
 
     Attributes:
         alerts: None unless it is or was an alert.
-        losses, needs: as in the plan.
+        losses, needs: what the edit loses, and what it needs before it can be applied, in the words of `fluvial plan`.
     """
 
     view: str
@@ -111,8 +111,8 @@ class EditPreview:
     """What `fluvial apply` would do to a view and its readers.
 
     Attributes:
-        views: each after those that it reads.
-        unchanged: those of them that it leaves alone.
+        views: the changed views, each after its sources.
+        unchanged: the names of the views that stay as they are.
         notes: why the counts may be too high.
     """
 

@@ -99,7 +99,7 @@ def _require_finished_commands(settings: Settings) -> None:
 
 def _require_predictable(plan: ChangePlan, views: Sequence[PlannedView]) -> None:
     """Refuse plans in which the rows depend on work that cannot be tried out."""
-    first = "run `fluvial apply` with the former files first; `fluvial plan` shows what that does"
+    first = "run `fluvial apply` with the applied files first; `fluvial plan` shows what that does"
     if plan.is_partial or plan.seeds.replayed_views is not None:
         raise ChangeError("the deployment needs a resize or a repair before the edit", hint=first)
     view_names = {view.name for view in views}
@@ -168,7 +168,7 @@ class _EditComparison:
     # --- the new rows
 
     def compute_new_rows(self) -> _NewRows:
-        """Return them, by queries if that is possible."""
+        """Return the rows after the edit. Queries compute them if that is possible, and otherwise the plans of the views do."""
         return self._run_queries() or self._rehearse()
 
     def _run_queries(self) -> _NewRows | None:
@@ -225,24 +225,27 @@ class _EditComparison:
         now_ms = self._settings.clients.now_ms()
         with closing(self._database.cursor()) as connection:
             comparison = RowComparison(connection, view, edit)
-            frozen_counts = self._add_former_rows(comparison, edit, frozen) if edit else None
+            frozen_counts = self._add_deployed_rows(comparison, edit, frozen) if edit else None
             for values in new_rows.read_values(view):
                 is_frozen = find_any_frozen(values, filter(None, [frozen]))
                 comparison.add("after", values.filter(~(is_frozen | find_expired(view.layout, values, now_ms))))
             rows = comparison.compare(limit)
             alerts = None
             if (active := self._active_alerts.get(view.name, [])) or view.declared.alert:
-                former_key = edit.renamed.key if edit else None
+                deployed_key = edit.renamed.key if edit else None
                 alerts = AlertComparison(connection, comparison, view, frozen).compare(
-                    active, former_key, now_ms, limit
+                    active, deployed_key, now_ms, limit
                 )
         self._report(ProgressUpdate.finished(view.name, "compared"))
         return ViewPreview(view.name, change.action == "add", rows, frozen_counts, alerts, change.losses, change.needs)
 
-    def _add_former_rows(
+    def _add_deployed_rows(
         self, comparison: RowComparison, edit: ViewEdit, frozen: FrozenRows | None
     ) -> FrozenRowCounts | None:
-        """Add them, and also as new rows those that stay frozen. Return the counts of the frozen ones."""
+        """Add the deployed rows to a comparison.
+
+        Frozen rows that stay are also added as new rows. Return the counts of the frozen rows.
+        """
         table = self._plan.seeds.histories[edit.view.name].table
         can_keep = table is not None and frozen is not None and table.keeps_column(frozen.column)
         frozen_count = 0

@@ -84,7 +84,7 @@ class EarlierVersions:
         offsets = defaultdict[int, list[I64]](list)
         async with TopicSource(self._settings.kafka, self._table.topic) as source:
             # Kafka may have deleted records since these bounds were read.
-            starts = (await source.extent(0)).bounds
+            starts = await source.read_bounds()
             async for batch in source.read({at: (min(starts[at][0], end), end) for at, (_, end) in bounds.items()}):
                 records = before_offset(batch.columns(), bounds[batch.partition][1])
                 offsets[batch.partition].append(records.offset[self._find_records(decoder, records)])

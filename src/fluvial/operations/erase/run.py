@@ -314,7 +314,7 @@ class Erasure:
     async def _read_topic(self, matcher: RecordMatcher, report: ReportProgress) -> int:
         count = 0
         async with TopicSource(self._settings.kafka, matcher.topic.name) as source:
-            bounds = self._searched[matcher.topic.name] = (await source.extent(0)).bounds
+            bounds = self._searched[matcher.topic.name] = await source.read_bounds()
             done = 0
             total = sum(end - first for first, end in bounds.values())
             async for batch in source.read(bounds):

@@ -42,7 +42,7 @@ class EventSelection:
 
     Attributes:
         events: the result of the steps so far.
-        lookups: those that it joins, with the types of their keys.
+        lookups: the lookups that it joins, with the types of their keys.
         inputs: the fields that each of its functions reads.
         conditions: the column with the result of each filter of an aggregate.
     """

@@ -34,7 +34,7 @@ class Call:
     """An aggregate in a pipeline.
 
     Attributes:
-        name: that of its column.
+        name: the name of its column.
         function_name: what the names of its Python functions begin with.
         condition: a boolean column that selects its events, or "".
         is_merging: whether its field is a column of the same class, so that it merges the states of that.
@@ -92,7 +92,7 @@ def can_merge(aggregate: Aggregate, column: Aggregate | None) -> bool:
 
 
 def write_formula(call: Call) -> Formula:
-    """Return the SQL of an aggregate other than `Top` and those of series."""
+    """Return the SQL of an aggregate, unless it is `Top` or an aggregate of a series."""
     aggregate = call.aggregate
     if not aggregate.is_built_in:
         return _write_custom(call)

@@ -153,7 +153,7 @@ class AggregateRunner:
         return _encode(state)
 
     def merge(self, states: Iterable[str] | None) -> str:
-        """Return the state that combines those of smaller windows."""
+        """Return the state that combines the states of smaller windows."""
         state = self._first_state()
         for other in map(_decode, states or ()):
             if other.count:
@@ -196,7 +196,7 @@ def _decode(text: str) -> SimpleNamespace:
 
 
 def _list_parameters(aggregate: Aggregate) -> dict[str, float | int]:
-    """Return the attributes of ``self`` in the methods. Only those that are declared as int stay integers."""
+    """Return the attributes of ``self`` in the methods. An attribute only stays an integer if it is declared as int."""
     numbers: dict[str, float | int] = {}
     for declared in dataclasses.fields(aggregate):
         value = getattr(aggregate, declared.name)

@@ -1,4 +1,4 @@
-"""The SQL of windows, and the check that those of a rollup contain those of its source."""
+"""The SQL of windows, and the check that each window of a rollup contains whole windows of its source."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -41,7 +41,7 @@ class Grouping:
         return "window_start"
 
     def find_end(self, start: str) -> str:
-        """Return the end of the window with some start. That of a session is a column."""
+        """Return the end of the window with some start. The end of a session is a column."""
         match self.window:
             case Tumbling(size_ms) | Hopping(size_ms):
                 return f"{start} + {interval(size_ms)}"

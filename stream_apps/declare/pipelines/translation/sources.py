@@ -21,8 +21,8 @@ class Sources:
     """What pipelines can read.
 
     Attributes:
-        pipelines: by name, including those that are only the source of another one.
-        topics: those that pipelines read, apart from the topics of SQL's tables, by name.
+        pipelines: all pipelines by name, even if one is only the source of another.
+        topics: the topics that pipelines read, apart from the topics of SQL's tables, by name.
         schemas: the Avro schemas of these, by topic.
     """
 

@@ -42,7 +42,7 @@ class Query:
         select: its query, which reads the ``steps`` of ``rows``.
         rows: its result.
         events: what it aggregates.
-        lookups: those that it joins, with the types of their keys.
+        lookups: the lookups that it joins, with the types of their keys.
     """
 
     select: str

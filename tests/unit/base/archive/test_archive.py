@@ -17,7 +17,6 @@ from fluvial.base.archive.reader import (
     archived_bounds,
     archived_files,
     archived_partitions,
-    first_since,
     partition_folder,
     read_archive,
 )
@@ -25,7 +24,6 @@ from fluvial.base.archive.writer import PartitionWriter
 from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.base.formats.record_batches import all_headers, parse, readable, walk
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.log.sources import ArchiveSource
 from support.record_batches import Rec, build
 
 TOPIC = "iot.readings"
@@ -185,12 +183,6 @@ def test_archive_that_starts_late_is_read_from_its_start(tmp_path: Path) -> None
     assert archived_partitions(tmp_path, "other") == []
 
 
-def test_first_record_at_or_after_a_time_is_found(tmp_path: Path) -> None:
-    written(tmp_path, some(5), some(5, 5), some(5, 10))
-    found = [first_since(tmp_path, TOPIC, 3, ms) for ms in (0, 3_001, 4_001, 9_500, 14_000, 14_001)]
-    assert found == [(0, 0), (4, 4_000), (5, 5_000), (10, 10_000), (14, 14_000), None]
-
-
 def test_missing_file_is_rejected(tmp_path: Path) -> None:
     written(tmp_path, some(5), some(5, 5), some(5, 10))
     first, second, _ = (f.path for f in archived_files(tmp_path, TOPIC, 3))
@@ -221,17 +213,6 @@ def test_accepted_gap_is_reported(tmp_path: Path) -> None:
         read(tmp_path)
     assert PartitionWriter(tmp_path, TOPIC, 3).next_offset == 10
     assert [row[0] for row in read(tmp_path, 8)] == [8, 9]
-
-
-async def test_replay_that_starts_in_a_gap_reports_lost_records(tmp_path: Path) -> None:
-    written(tmp_path, some(5))
-    writer = PartitionWriter(tmp_path, TOPIC, 3)
-    writer.begin(8)
-    writer.write(some(2, 8), np.zeros(2, np.bool_))
-    writer.finish_file()
-    found = [await ArchiveSource(tmp_path, TOPIC).extent(ms) for ms in (3_000, 6_000, 8_500)]
-    assert [f.bounds[3] for f in found] == [(0, 10), (8, 10), (8, 10)]
-    assert [f.since[3] for f in found] == [(3, 3_000), (8, 8_000), (9, 9_000)]
 
 
 def test_misplaced_or_duplicate_file_is_rejected(tmp_path: Path) -> None:

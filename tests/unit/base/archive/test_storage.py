@@ -26,7 +26,6 @@ from fluvial.base.archive.reader import (
     archived_bounds,
     archived_files,
     archived_partitions,
-    first_since,
     partition_folder,
     read_archive,
 )
@@ -129,7 +128,6 @@ def test_archive_is_continued_and_read(place: str) -> None:
     assert archived_partitions(place, TOPIC) == [3]
     assert offsets(place) == list(range(12))
     assert offsets(place, 7) == list(range(7, 12))
-    assert first_since(place, TOPIC, 3, NOON + 6_500) == (7, NOON + 7_000)
     [*_, last] = read_archive(place, TOPIC, 3)
     assert last.value.bytes_at(len(last) - 1) == b"v11"
 
@@ -248,7 +246,6 @@ async def test_replay_reads_the_archive(place: str) -> None:
     add(begin(place), 5)
     add(begin(place), 12)
     source = ArchiveSource(place, TOPIC)
-    assert (await source.extent(NOON + 3_000)).since == {3: (3, NOON + 3_000)}
     assert [int(o) for b in [b async for b in source.read({3: (3, 11)})] for o in b.columns().offset] == list(
         range(3, 11)
     )
@@ -375,7 +372,6 @@ def test_archive_in_microseconds_has_the_same_records(place: str) -> None:
     assert [convert_to_microseconds(storage, TOPIC) for _ in range(2)] == [2, 0]
     assert archived_time_units(storage, TOPIC) == {"us"}
     assert [records.timestamp.tolist() for records in read_archive(place, TOPIC, 3)] == before
-    assert first_since(place, TOPIC, 3, NOON + 2_001) == (3, NOON + 3_000)
 
 
 def test_hdfs_with_kerberos_needs_a_token() -> None:

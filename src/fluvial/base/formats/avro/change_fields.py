@@ -22,7 +22,7 @@ CHANGE_TYPES = {
 
 
 class Doubt(StrEnum):
-    """Why a row may differ from that of the source. The values are stored."""
+    """A reason why a copied row may differ from the row in the source. Checkpoints store these values."""
 
     UNKNOWN_VALUE = "unknown value"
     ABSENT_COLUMN = "absent column"

@@ -51,7 +51,7 @@ class AvroField:
 class AvroType:
     """One node of a schema. Which attributes are used depends on ``kind``, an Avro type name (or ``union``).
 
-    ``annotation`` is its logical type. Except for ``decimal``, the columns are those of the type that it annotates.
+    ``annotation`` is its logical type. Except for ``decimal``, it is decoded like the type that it annotates.
     """
 
     kind: str
@@ -233,7 +233,7 @@ def same_name(writer: AvroType, reader: AvroType) -> bool:
 class ColumnSpec:
     """The column of one field: its kind, its slot among the columns of that kind, and its encoding.
 
-    ``item`` is the type of the value without null (for lists, that of the items); ``null_index`` is the index of null in the
+    ``item`` is the type of the value without null (for lists, the type of the items); ``null_index`` is the index of null in the
     field's union, −1 if the field can't be null. ``native`` is false if the field is encoded differently from ``item``
     (decimals, unions of several number types, nullable lists).
     """

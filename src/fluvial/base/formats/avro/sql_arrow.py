@@ -58,7 +58,10 @@ def sql_array(column: Column, sql_type: SqlType) -> pa.Array:
 
 
 def typed_array(column: Column, sql_type: SqlType) -> pa.Array:
-    """Like `sql_array`, but for computing: intervals are no texts. Parquet has no such type."""
+    """Return a column as an Arrow array to compute with.
+
+    `sql_array` leaves intervals as texts, because Parquet lacks that type.
+    """
     values = sql_array(column, sql_type)
     if sql_type.name != "INTERVAL":
         return values

@@ -99,7 +99,7 @@ class SqlType:
 
     @property
     def collection_nesting(self) -> int:
-        """Like `nesting`, without counting structs."""
+        """The number of lists and maps that enclose its innermost value. Unlike in `nesting`, structs do not count."""
         inner_levels = max((member_type.collection_nesting for _, member_type in self.members), default=0)
         return inner_levels + (self.carrier in ("array", "map"))
 
@@ -109,7 +109,7 @@ class SqlType:
         return self.members[0][1]
 
     def as_avro(self, name: str, *aliases: str) -> Any:
-        """Return the Avro type of values that are not null. A record gets this full name, and these former ones."""
+        """Return the Avro type of values that are not null. A record gets this full name, and these aliases."""
         if self.carrier == "record":
             fields = []
             for member, member_type in self.members:

@@ -59,7 +59,7 @@ class TableBatch:
                 self._convert_values(name, shape, sql_type, is_written)
 
     def finish(self) -> EventColumns:
-        """Return the events, with the further column `RECORD_TIME`. Those that break a rule have an error."""
+        """Return the events, with the further column `RECORD_TIME`. An event that breaks a rule has an error."""
         if self._rules.arrival_time:
             self._columns[self._rules.arrival_time] = longs(1_000 * self._records.timestamp, self._is_ok)
         if self._rules.primary_key and not self._is_ok.all():

@@ -31,12 +31,12 @@ class TableRules:
     """The rules of one table. For the other attributes, see `fluvial.stream_apps.declare.sql.definitions.SqlTable`.
 
     Attributes:
-        types: those of its columns.
+        types: the SQL type of each column.
         record_key: the columns from which producers make the record key.
         time: the column that is stored as milliseconds and `MICROS`.
         time_digits: the digits after the second to which times are rounded, by column.
         defaults: the values for absent fields, by column, as JSON has them.
-        new_names: the names of renamed columns, by their former names.
+        new_names: the names of renamed columns, by their old names.
     """
 
     types: Mapping[str, SqlType]
@@ -54,7 +54,7 @@ class TableRules:
 
     @classmethod
     def of(cls, schema: Mapping[str, Any]) -> Self | None:
-        """Return the rules in a schema; None unless it is that of a SQL table."""
+        """Return the rules in a schema; None unless it describes a SQL table."""
         if SQL_TABLE not in schema:
             return None
         types = {one["name"]: parse_sql_type(one[SQL_TYPE]) for one in schema["fields"] if SQL_TYPE in one}

@@ -1,4 +1,4 @@
-"""A producer that renames a field lists the former name as an alias. Avro's own rules only use the aliases of readers."""
+"""A producer that renames a field lists the old name as an alias. Avro's own rules only use the aliases of readers."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -15,7 +15,7 @@ def list_field_names(schema: Mapping[str, Any]) -> frozenset[str]:
 
 
 def apply_writer_aliases(schema: Any, read_names: Collection[str]) -> Any:
-    """Return a writer's schema in which the fields that nobody reads have those of their aliases that somebody does.
+    """Return a writer's schema in which a field that nobody reads is renamed to an alias that somebody reads.
 
     That includes the schemas of a table: after the undo of a rename, producers still write the later name.
     """
@@ -30,7 +30,7 @@ def apply_writer_aliases(schema: Any, read_names: Collection[str]) -> Any:
 
 
 def hide_dropped_fields(writer: Any, reader: Mapping[str, Any]) -> Any:
-    """Return a former schema of a table without the names of the dropped columns that renamed ones have taken.
+    """Return an older schema of a table without the names of the dropped columns that renamed ones have taken.
 
     If it has several names of one column, it is older than that rename. So the column is the field with the oldest name.
     """

@@ -33,7 +33,7 @@ def read_only[Item: np.generic](buffer: NDArray[Item]) -> NDArray[Item]:
 
 
 def repeat_number[Item: np.generic](number: float, count: int, kind: type[Item]) -> NDArray[Item]:
-    """Like ``np.full``, which takes twice as long for a short array."""
+    """Return an array that repeats a number. ``np.full`` takes twice as long for a short one."""
     numbers = np.empty(count, kind)
     numbers.fill(number)
     return numbers

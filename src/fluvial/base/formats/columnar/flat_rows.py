@@ -51,7 +51,7 @@ class FlatSchema:
         return self.open_messages(b"".join(messages), len(messages))
 
     def open_messages(self, messages: bytes | pa.Buffer, count: int) -> "FlatRows | None":
-        """Like `open_streams`, for so many consecutive batches that are known to have this schema."""
+        """Open ``count`` consecutive Arrow batches that are known to have this schema. Return None if they are not supported."""
         content = np.frombuffer(memoryview(messages).toreadonly(), np.uint8)
         bounds = np.empty(count + 1, np.int64)
         starts = np.empty((len(self.widths), count, 3), np.int64)

@@ -56,7 +56,7 @@ class Spans:
         return strings if isinstance(strings, list) else list(strings)
 
     def as_iterable(self) -> Iterable[bytes | None]:
-        """Return all strings as bytes, for one pass. Those that are made on demand reuse the same memory."""
+        """Return all strings as bytes, for one pass. Strings that are made on demand reuse the same memory."""
         if len(self) <= FEW_STRINGS:
             data = self.buffer.data
             spans = zip(self.start.tolist(), self.length.tolist(), strict=True)

@@ -33,7 +33,7 @@ class CheckedArguments(ABCMeta):
 
     @property
     def __signature__(cls: Any) -> inspect.Signature:
-        """The signature of the constructor. Otherwise, ``help`` and editors would show that of `__call__`."""
+        """The signature of the constructor. Otherwise, ``help`` and editors would show the one of `__call__`."""
         signature = inspect.signature(cls.__init__)
         return signature.replace(parameters=list(signature.parameters.values())[1:])
 

@@ -61,7 +61,7 @@ FindBuckets = Callable[[tuple[Any, ...], date, date, int | None], Awaitable[list
 
 @dataclass(frozen=True, slots=True)
 class _KeyRows:
-    """The rows of one key. ``order`` has the numbers of those that are its first ones in the result."""
+    """The rows of one key. ``order`` has the numbers of the rows with which its part of the result begins."""
 
     cells: list[Cell]
     values: dict[str, list[Any]]
@@ -309,7 +309,7 @@ class PreparedLookup:
         return decode_column(partial(decode_epoch_ms, self._layout.cql_types[self._table.time]), cells)
 
     def _drop_last_group(self, cells: list[Cell], count: int) -> range:
-        """Return the rows that precede all those that were not read."""
+        """Return the numbers of the rows before the last group, because the rest of that group may not have been read."""
         groups = list(zip(*(self._cut(cells, name) for name in self._group_columns or ()), strict=True))
         return range(groups.index(groups[count - 1]))
 

@@ -38,7 +38,7 @@ class LookupRows:
 
     Attributes:
         columns: at least one.
-        runs: as in a `Page`.
+        runs: for each key with rows here, its number and the end of its rows.
         following: where the query continues; None if it has no further rows.
         zone: the time zone of the statement that has selected them.
     """

@@ -80,7 +80,7 @@ class ViewLookup:
         return prepared
 
     async def _find_hours(self, key: tuple[Any, ...], level: int | None) -> tuple[int, int] | None:
-        """Like `find_seen_hours`, in epoch ms."""
+        """Return the range of epoch ms in which the catalogue has seen rows of a key, or None if it has seen none."""
         if not self._hours:
             raise UnusualValueError
         text = key_text(key)

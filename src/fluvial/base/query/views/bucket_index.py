@@ -48,7 +48,7 @@ def parse_bucket(entry: str) -> date:
 
 
 def write_select(keyspace: str) -> str:
-    """Return the CQL that lists entries. Its parameters are those of `bind_marker` or `bind_entries`."""
+    """Return the CQL that lists entries. `bind_marker` or `bind_entries` returns its parameters."""
     return (
         f"SELECT series FROM {protect_name(keyspace)}.{CATALOGUE} "  # noqa: S608 (quoted)
         "WHERE table_name = ? AND shard = ? AND series >= ? AND series <= ?"

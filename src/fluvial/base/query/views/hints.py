@@ -58,9 +58,9 @@ class ReadingHints:
 
     Attributes:
         time: the column by which rows are selected in time. The layout need not have it in its primary key.
-        order: that of the view's rows, as far as it consists of its columns.
+        order: the order of the view's rows, as far as it consists of its columns.
         is_ranking: whether the order comes from a window function such as ``rank()``, instead of an ``ORDER BY``.
-        step: that of ``time``, if it is known.
+        step: the grid on which the values of ``time`` lie, if it is known.
         zone: the view's option ``zone``, which is the default time zone of its readers.
     """
 
@@ -103,5 +103,5 @@ def to_sort_keys(order: Order) -> tuple[SortKey, ...]:
 
 
 def list_times(layout: ViewLayout) -> list[str]:
-    """Return the dates and timestamps of a view, apart from those in its key."""
+    """Return the columns of a view that have dates or timestamps, and are not in its key."""
     return [name for name, sql_type in layout.columns if sql_type in TIME_TYPES and name not in layout.key]

@@ -3,7 +3,7 @@
     the query names no order     the view's own order; without one, its time
     newest or oldest first       the time, and among equal times the view's own order
 
-Cassandra returns the rows of a key in groups, such as all those of one millisecond or one bucket. If the groups arrive in the
+Cassandra returns the rows of a key in groups, such as all rows of one millisecond or one bucket. If the groups arrive in the
 wanted order, only each group must be sorted, and a query with a limit stops early. Otherwise all rows of a key are one group.
 """
 
@@ -28,7 +28,7 @@ class Sort:
         keys: their order.
         group: what the rows of a group have in common, besides the key: the cell of their ``time``, their ``bucket``, their
             ``token`` in a scan of the table, or the ``cells`` of some clustering columns.
-        cells: those columns, which may be none.
+        cells: the clustering columns that a group has in common; there may be none.
         is_reversed: whether partitions are read against their clustering order.
     """
 

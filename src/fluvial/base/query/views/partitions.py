@@ -1,4 +1,4 @@
-"""Reads the cells of a view's rows in Cassandra's order: all of them, or those of some keys, bucket by bucket."""
+"""Reads the cells of a view's rows in Cassandra's order, either for the whole table or for some keys, bucket by bucket."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -68,7 +68,7 @@ def scan_cells(session: Any, table: QueryTable, columns: Sequence[str]) -> Itera
 
 
 def scan_ranges(session: Any, selection: CqlSelect, ranges: Sequence[KeyRange]) -> Iterator[pa.Table]:
-    """Like `scan_cells`, for some ranges of tokens."""
+    """Yield the selected cells in some ranges of tokens, page by page. The further column `RANK` has the token."""
     table = selection.table
     fetched = table.with_primary_key(selection.columns)
     reader = KeyRangeReader(session, replace(selection, columns=fetched, expressions=[f"{table.cql_token} AS {RANK}"]))

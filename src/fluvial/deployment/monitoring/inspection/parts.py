@@ -17,7 +17,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 
 def check_topics(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
-    """Return the missing topics, also those of other systems."""
+    """Return a problem for missing topics, and for each missing source of an external table."""
     admin = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS)
     existing = admin.metadata().topics
     specs = topic_specs(catalog, settings.kafka, settings.worker.group)

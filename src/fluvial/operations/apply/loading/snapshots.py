@@ -190,7 +190,7 @@ class SnapshotViews:
 def _add_later_names(table: SqlTable, former_names: Mapping[str, str]) -> SqlTable:
     """Return a former table that understands the later records, deletions and erasures."""
     later_names = {old: (new,) for new, old in former_names.items()}
-    columns = (replace(one, former_names=later_names.get(one.name, ()) + one.former_names) for one in table.columns)
+    columns = (replace(one, old_names=later_names.get(one.name, ()) + one.old_names) for one in table.columns)
     return replace(table, columns=tuple(columns))
 
 

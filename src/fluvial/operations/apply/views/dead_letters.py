@@ -1,6 +1,6 @@
 """Settles the dead letters whose records a rebuilt table takes in, so that no redrive counts these twice.
 
-A `Rereading` keeps redrives away meanwhile. The seeds show which records of the known letters they accept. The former workers
+A `RedriveLock` keeps redrives away meanwhile. The seeds show which records of the known letters they accept. The former workers
 write further letters until they pause, and the new ones read those records again, so `settle_late_letters` follows the pause.
 Each settlement names its generation. It is taken back if that is never recorded, or if the table returns to earlier rows.
 """
@@ -24,7 +24,12 @@ from fluvial.deployment.dead_letters.letters import (
     records_of,
 )
 from fluvial.deployment.dead_letters.redrive import end_running_redrive
-from fluvial.deployment.dead_letters.rereading import Rereading, end_rereading, read_rereadings, store_rereading
+from fluvial.deployment.dead_letters.redrive_locks import (
+    RedriveLock,
+    read_redrive_locks,
+    release_redrive_lock,
+    store_redrive_lock,
+)
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
@@ -100,8 +105,8 @@ class LetterSettlement:
         self.watched = WatchedRecords(records)
         partitions = range(1 + max((partition for _, partition in seen), default=-1))
         letter_offsets = tuple(seen.get((table.topic + SUFFIX, partition), 0) for partition in partitions)
-        self._rereading = Rereading(settings.worker.group, table.topic, generation, letter_offsets)
-        store_rereading(self._kafka, self._rereading)
+        self._lock = RedriveLock(settings.worker.group, table.topic, generation, letter_offsets)
+        store_redrive_lock(self._kafka, self._lock)
         if records:
             end_running_redrive(self._kafka)
 
@@ -112,28 +117,28 @@ class LetterSettlement:
         outcomes = dict.fromkeys(watched.invalid, False) | dict.fromkeys(watched.accepted, True)
         # The undone declaration has accepted these, and the user may return to its rows.
         formerly_taken = watched.invalid.difference(watched.records) if former.is_undone else ()
-        self._letters.settle(outcomes, former_generation, self._rereading.generation, formerly_taken)
+        self._letters.settle(outcomes, former_generation, self._lock.generation, formerly_taken)
         if horizon_ms:
-            store_rereading(self._kafka, replace(self._rereading, horizon_ms=horizon_ms))
+            store_redrive_lock(self._kafka, replace(self._lock, horizon_ms=horizon_ms))
 
 
 def settle_late_letters(settings: Settings, catalog: Catalog) -> None:
-    """End each `Rereading` of the worker group, also that of an interrupted command. Blocking."""
-    rereadings = [one for one in read_rereadings(settings.kafka) if one.group == settings.worker.group]
+    """End each `RedriveLock` of the worker group, also that of an interrupted command. Blocking."""
+    locks = [one for one in read_redrive_locks(settings.kafka) if one.group == settings.worker.group]
     tables = {table.topic: table for table in catalog.tables.values()}
-    for rereading in rereadings:
-        if table := tables.get(rereading.topic):
+    for lock in locks:
+        if table := tables.get(lock.topic):
             generation = read_deployment(settings).generation(TABLE_PREFIX + table.name)
             with open_registry(settings.registry) as registry:
                 letters = TableLetters(settings, registry, table)
-                late_letters = _list_late_letters(letters, rereading) if generation >= rereading.generation else []
-                records = _select_valid(settings, catalog, registry, table, late_letters, rereading.horizon_ms)
+                late_letters = _list_late_letters(letters, lock) if generation >= lock.generation else []
+                records = _select_valid(settings, catalog, registry, table, late_letters, lock.horizon_ms)
                 letters.settle(dict.fromkeys(records, True), generation, generation)
-        end_rereading(settings.kafka, rereading)
+        release_redrive_lock(settings.kafka, lock)
 
 
-def _list_late_letters(letters: TableLetters, rereading: Rereading) -> list[StoredDeadLetter]:
-    upto = {(rereading.topic + SUFFIX, partition): end for partition, end in enumerate(rereading.letter_offsets)}
+def _list_late_letters(letters: TableLetters, lock: RedriveLock) -> list[StoredDeadLetter]:
+    upto = {(lock.topic + SUFFIX, partition): end for partition, end in enumerate(lock.letter_offsets)}
     known_records = {letter.record for letter in letters.read(upto)}
     return [letter for letter in letters.read() if letter.record not in known_records]
 

@@ -43,7 +43,7 @@ class ViewComparison:
         self._database = database
         self._view = view
         self._selection = selection
-        #: Those to leave out. Set it before any rows are computed or added.
+        #: The rows to leave out. Set it before any rows are computed or added.
         self.frozen_rows: FrozenRows | None = None
         self._values = {
             column.name: f"{quote_name(column.name)}::{carrier_type(column.type)}" for column in view.columns
@@ -151,7 +151,7 @@ class ViewComparison:
         return " || ' ' || ".join(parts) or "''"
 
     def _compare_with(self, relation: str) -> RowDifference:
-        """Compare the expected rows with others. Only those that are not exactly equal reach Python."""
+        """Compare the expected rows with others. Only rows that are not exactly equal reach Python."""
         missing = self._list_surplus("__expected", relation)
         ((has_same_count,),) = self._run(
             f"SELECT (FROM __expected SELECT count(*)) = (FROM {relation} SELECT count(*))"

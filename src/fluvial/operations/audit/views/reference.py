@@ -44,7 +44,7 @@ _LOG_TYPES = {
     UNSTATED: "VARCHAR",
 }
 
-# Sums of doubles depend on the order of their terms. The absolute tolerance is for those that cancel to zero.
+# Sums of doubles depend on the order of their terms. The absolute tolerance is for sums that cancel to zero.
 RELATIVE_TOLERANCE = 1e-9
 ABSOLUTE_TOLERANCE = 1e-12
 
@@ -52,7 +52,7 @@ ABSOLUTE_TOLERANCE = 1e-12
 class ViewReference:
     """Defines tables and views as temporary objects of a connection to a database of `open_database`.
 
-    ``views`` come after those that they read: ``(*planned.upstream, planned.declared)``.
+    Each of the ``views`` comes after its sources: ``(*planned.upstream, planned.declared)``.
     """
 
     def __init__(self, connection: Any, tables: Iterable[SqlTable], views: Iterable[View] = ()) -> None:
@@ -62,7 +62,7 @@ class ViewReference:
         self._selects: dict[str, str] = {}
         # The tables for which `store_rows` is up to date.
         self._stored_names: set[str] = set()
-        # The tables whose rows follow from their records, and those of them with parts of rows or retry ids.
+        # The tables whose rows follow from their records, and the names of the tables with parts of rows or retry ids.
         self._logged_tables: dict[str, SqlTable] = {}
         self._names_with_notes: set[str] = set()
         self.define(tables, views)
@@ -102,7 +102,7 @@ class ViewReference:
         )
 
     def add_records(self, table_name: str, records: pa.Table, partition: int = 0) -> None:
-        """Append records, those of each partition in the order of the log. Columns that they lack are null."""
+        """Append records, which must be in the order of the log within each partition. Columns that they lack are null."""
         self._drop_stored_rows(table_name)
         arrivals = pa.array((next(self._batch_numbers) << 32) + np.arange(len(records)))
         self._connection.register("__records", records.append_column(ARRIVAL, arrivals))
@@ -145,7 +145,7 @@ class ViewReference:
         return bool(key and self._connection.execute(query).fetchall())
 
     def choose_split_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
-        """Take the rows of `has_split_rows` from a stored table. It may only lack those that a record deletes."""
+        """Take the rows of `has_split_rows` from a stored table. That may only lack a row if a record deletes it."""
         self._drop_stored_rows(table.name)
         logged = self._select_logged_rows(table)
         stored = quote_name(f"__stored_{table.name}")
@@ -220,7 +220,7 @@ class ViewReference:
             self._execute(f"WITH {', '.join(definitions)} FROM {quote_name(view_name)} SELECT max(hash(COLUMNS(*)))")
 
     def _select_needed(self, view_name: str) -> list[View]:
-        """Return a view after those that it reads."""
+        """Return the views that a view reads, and then the view itself."""
         if (view := self._views.get(view_name)) is None:
             return []
         return [*find_upstream(view, [other for other in self._views.values() if other is not view]), view]
@@ -304,7 +304,7 @@ def _first_value(columns: Sequence[str]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RowDifference:
-    """The rows that a table lacks, and those that it should not have. True if there are any."""
+    """The rows that a table lacks, and the rows that it should not have. It is true if there are any."""
 
     missing: list[Row]
     unexpected: list[Row]

@@ -22,7 +22,7 @@ class AuditWorkspace:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._resources: ExitStack | None = None
-        # Those whose records the reference has, by table.
+        # The inputs whose records the reference has, by table.
         self._inputs: dict[str, TableInput] = {}
 
     @contextmanager

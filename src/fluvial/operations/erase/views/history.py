@@ -80,7 +80,7 @@ def erase_history(kafka: KafkaSettings, history: "ResultVersions", archives: Seq
 
     async def read_topic() -> None:
         async with TopicSource(kafka, history.topic) as source:
-            async for batch in source.read((await source.extent(0)).bounds):
+            async for batch in source.read(await source.read_bounds()):
                 history.add_records(batch.columns())
 
     asyncio.run(read_topic())

@@ -57,7 +57,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
-from fluvial.stream_apps.log.sources import TopicSource, log_extent
+from fluvial.stream_apps.log.sources import TopicSource, read_bounds
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
@@ -65,7 +65,6 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog
 from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
-from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.saved.folder import ViewFolder, list_saved_views
 
@@ -165,7 +164,9 @@ class ViewErasure:
         for name in searched_tables:
             report(ProgressUpdate("stored tables", name))
             yield from self._find_stored(self._catalog.tables[name], topics_with_id)
-        self._expiring_tables = self._list_expiring_tables()
+        self._expiring_tables = [
+            table.name for table in self._marked if table.retention_ms or self._stored.find_horizon(table)
+        ]
         mark = ErasureMark.of(self._subject.field, self._subject.ids, self._expiring_tables)
         self.scope = ErasureScope(mark, {name: self._stored.describe_column(name) for name in searched_tables})
         affected = {
@@ -207,15 +208,6 @@ class ViewErasure:
         for view in self._catalog.views if has_lost_records else ():
             forks = self._stored.list_forks(view, table)
             yield Found(f"{table.name} in the state of {view.name}", "partitions to search", len(forks))
-
-    def _list_expiring_tables(self) -> list[str]:
-        """Return the expiring tables, unless a worker runs that cannot read the purges with marks which these would cause."""
-        names = [table.name for table in self._marked if table.retention_ms or self._stored.find_horizon(table)]
-        if not names:
-            return []
-        group = KafkaAdmin.connect(self._settings.kafka).describe_group(self._settings.worker.group)
-        known_formats = filter(None, group.mark_formats.values())
-        return names if all(mark_format >= int(DELETION_FORMAT) for mark_format in known_formats) else []
 
     def remaining(self, now_ms: int) -> list[Remaining]:
         """Return where tables and views may still have the id after `finish`."""
@@ -280,7 +272,7 @@ class ViewErasure:
         for place in self._archives:
             topics = _list_side_topics(view)
             # What has replaced a row from before a gap is unknown.
-            if has_gap(place, view.result_topic, log_extent(self._settings.kafka, view.result_topic).bounds):
+            if has_gap(place, view.result_topic, read_bounds(self._settings.kafka, view.result_topic)):
                 topics.append(view.result_topic)
             yield from (
                 Remaining(f"{topic} in {place}", UNTIL_DELETED) for topic in topics if read_content(place, topic)
@@ -454,10 +446,10 @@ class ViewErasure:
         plan = self._catalog.plans()[topic]
         arrivals: list[tuple[PartitionId, I64]] = []
         async with TopicSource(self._settings.kafka, topic) as source:
-            before = (await source.extent(0)).bounds if plan.is_routed else self._bounds[topic]
+            before = await source.read_bounds() if plan.is_routed else self._bounds[topic]
             async with open_publisher(self._settings.kafka) as publisher:
                 await (await publisher.publish_records(topic, [mark.as_record(plan, task) for task in before]))
-            ends = {task: end for task, (_, end) in (await source.extent(0)).bounds.items()}
+            ends = {task: end for task, (_, end) in (await source.read_bounds()).items()}
             unsearched = {task: (first if plan.is_routed else end, ends[task]) for task, (first, end) in before.items()}
             async for batch in source.read(unsearched):
                 task = batch.partition

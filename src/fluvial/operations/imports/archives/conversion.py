@@ -78,7 +78,7 @@ class _PeriodReader:
         self._former_encoder = Encoder(table_schema(former), _INTERMEDIATE_ID)
         # Avro's records have no names in them, so this schema reads the same bytes.
         columns = tuple(
-            replace(column, name=column.name.removesuffix(ABSENT_SUFFIX), former_names=()) for column in former.columns
+            replace(column, name=column.name.removesuffix(ABSENT_SUFFIX), old_names=()) for column in former.columns
         )
         intermediate_schema = table_schema(replace(table, columns=columns, checks=()))
         self._decoder = Decoder(table_schema(table), StaticSchemas({_INTERMEDIATE_ID: intermediate_schema}))

@@ -102,7 +102,7 @@ def test_values_of_every_type_come_back_unchanged(tmp_path, name, rows):
 def test_columns_may_have_been_renamed_added_widened_and_dropped(tmp_path):
     former = table_of(ID, NUMBER, NOTE)
     added = SqlColumn("added", "INTEGER", default=ColumnDefault("7", 7))
-    table = table_of(ID, SqlColumn("m", "BIGINT", former_names=("n",)), added)
+    table = table_of(ID, SqlColumn("m", "BIGINT", old_names=("n",)), added)
     entries = [encode(former, {"id": "a", "n": 1, "note": "x"}), encode(table, {"id": "b", "m": 2, "added": None}, 2)]
     write_archive(tmp_path, entries)
     imported = Import(tmp_path, table, former, table)

@@ -188,9 +188,6 @@ def test_new_column_does_not_get_the_values_of_a_dropped_one(key, sources, optio
     deployment.publish([{"id": 3}])
     counts = deployment.edit(f"CREATE TABLE t (id INT {key}, note VARCHAR {option})", sources[1])
     assert not counts.changes_rows
-    with_clearing, without = (replace(deployment.rebuild, edits=deployment.rebuild.edits[:end]) for end in (2, 1))
-    assert b'"format":5' in encode_deployment(DeploymentRecord(rebuilds={"table:t": with_clearing}))
-    assert b"cleared" not in encode_deployment(DeploymentRecord(rebuilds={"table:t": without}))
     deployment.publish([{"id": 4, "note": "new"}])
     deployment.store()
     assert [row["note"] for row in deployment.read()] == [cleared] * 3 + ["new"]
@@ -229,7 +226,6 @@ def test_renamed_column_takes_the_name_of_a_dropped_one(key, source, is_dropped_
 
     assert (counts.dropped_values.total(), counts.changes_rows) == (0 if is_dropped_first else 3, False)
     assert [row["a"] for row in deployment.read()] == [None, 2, None, 4, 5]
-    assert b'"format":7' in encode_deployment(DeploymentRecord(rebuilds={"table:t": deployment.rebuild}))
     deployment.edit(renamed, "log")
     assert [row["a"] for row in deployment.read()] == [None, 2, None, 4, 5]
 
@@ -388,9 +384,9 @@ def test_values_of_a_column_that_was_renamed_without_the_option_can_still_follow
     [
         ("'x'", "renamed_from is 'x'"),
         ("{'c': 'x'}", "there is no column c"),
-        ("{'x': 'a'}", "a is both a column and a former name"),
+        ("{'x': 'a'}", "a is both a column and an old name"),
         ("{'a': 'x', 'b': 'x'}", "x is given twice"),
-        ("{'a': 1}", "the former name of a is 1"),
+        ("{'a': 1}", "the old name of a is 1"),
     ],
 )
 def test_mistaken_renames_are_refused(sql, value, problem):

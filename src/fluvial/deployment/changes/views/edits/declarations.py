@@ -208,7 +208,7 @@ def find_cleared_columns(
     cleared_names = {name for column in edit.declared.columns for name in _list_missed_names(column, missed_edits)}
     reused_names = set[str]()
     # With `renamed_from`, the user asks for the values of a dropped column.
-    added_names = {column.name for column in edit.added_columns if not column.former_names}
+    added_names = {column.name for column in edit.added_columns if not column.old_names}
     versions = list(schemas) if added_names or edit.new_names else []
     if added_names and versions:
         dropped_names = added_names & list_dropped_names(versions)
@@ -241,7 +241,7 @@ def rename_columns(table: SqlTable, new_names: Mapping[str, str]) -> SqlTable:
 
     return replace(
         table,
-        columns=tuple(replace(column, name=rename(column.name), former_names=()) for column in table.columns),
+        columns=tuple(replace(column, name=rename(column.name), old_names=()) for column in table.columns),
         key=rename(table.key),
         time=rename(table.time),
         identity=rename(table.identity),
@@ -308,7 +308,7 @@ def _read_field(field: Mapping[str, Any], rules: TableRules) -> SqlColumn:
         name not in rules.not_null,
         default=default,
         time_digits=rules.time_digits.get(name),
-        former_names=tuple(field.get("aliases", ())),
+        old_names=tuple(field.get("aliases", ())),
         is_arrival_time=name == rules.arrival_time,
     )
 

@@ -66,7 +66,7 @@ def _undo_edit(table: SqlTable, edit: RecordedEdit, later_names: Mapping[str, tu
         names = trace_names(later_names[column.name], edit)
         former = find_definition(later_names[column.name], edit)
         definition = _redefine(column, former) if names else replace(column, is_nullable=True, is_arrival_time=False)
-        columns.append(replace(definition, former_names=tuple(name for name in names if name != column.name)))
+        columns.append(replace(definition, old_names=tuple(name for name in names if name != column.name)))
         checked_names.update(names)
     checks = [TableCheck(condition, tuple(read_names)) for condition, read_names in edit.checks.items()]
     return replace(
@@ -80,7 +80,7 @@ def undo_column_edit(column: SqlColumn, edit: RecordedEdit) -> SqlColumn:
     if former is None:
         return column
     names = tuple(dict.fromkeys([*column.names, *former["names"]]))
-    return replace(_redefine(column, former), former_names=names[1:])
+    return replace(_redefine(column, former), old_names=names[1:])
 
 
 def _redefine(column: SqlColumn, former: Mapping[str, Any] | None) -> SqlColumn:
@@ -124,7 +124,7 @@ class EditReplay:
         """Return the declaration with which to decode the records just before an edit. It has no constraints."""
         renamed = rename_columns(self._former_tables[edit_number], self._hide_names(edit_number))
         columns = tuple(
-            replace(column, is_nullable=True, former_names=tuple(name for name in names if name != column.name))
+            replace(column, is_nullable=True, old_names=tuple(name for name in names if name != column.name))
             for column, names in zip(renamed.columns, self._record_names[edit_number].values(), strict=True)
         )
         return replace(renamed, columns=columns, checks=())
