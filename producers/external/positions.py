@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import partial
 
+from fluvial.base.formats.versions import COPIER_POSITION
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.control import ControlTopic
 from fluvial.base.transport.publisher import ProducerRecord
@@ -16,8 +17,6 @@ from fluvial.errors import CheckpointError
 from fluvial.producers.external.history import CopyHistory
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.copy_names import position_topic
-
-VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,17 +60,12 @@ def read_positions(kafka: KafkaSettings, topics: Collection[str]) -> dict[str, C
 
 
 def _pack(position: CopyPosition) -> bytes:
-    fields = asdict(position)
-    if not position.vanished_fields:
-        del fields["vanished_fields"]
-    return json.dumps({"version": VERSION, **fields}).encode()
+    return json.dumps(COPIER_POSITION.add_version(asdict(position))).encode()
 
 
 def _parse(value: bytes, topic: str) -> CopyPosition:
     try:
-        stored = json.loads(value)
-        if stored["version"] != VERSION:
-            raise ValueError(f"it has version {stored['version']}")
+        stored = COPIER_POSITION.parse(value, topic)
         offsets = {int(partition): int(offset) for partition, offset in stored["offsets"].items()}
         history = CopyHistory.parse(stored["history"]) if "history" in stored else CopyHistory(is_assumed=True)
         return CopyPosition(

@@ -4,11 +4,8 @@ Blocks are compressed with zstd (level 1). Tables of small integers are first sh
 size in the same time. A manifest locates the blocks of a snapshot. It has a digest of itself and of every stored block, so
 damaged data is never used.
 
-A manifest is a header and a compressed JSON body. The header never changes (see `upgrade.manifests`), so later formats have
-their number in the body. Readers that know only format 2 fail on such a body, before they use or delete anything:
-
-    format 2        [next_offset, values, arrays]
-    from format 3   {"format": 3, "manifest": [next_offset, values, arrays]}
+A manifest is a header and a compressed JSON body: ``{"format": N, "manifest": [next_offset, values, arrays]}``. The header
+never changes, because some earlier releases would take another one for damage, and delete the checkpoint.
 """
 
 import hashlib
@@ -26,13 +23,13 @@ from numpy.typing import NDArray
 
 from fluvial.base.formats.columnar.hashing import hash_blocks
 from fluvial.base.formats.columnar.record_arrays import mapped
-from fluvial.base.formats.versions import CHECKPOINT, FORMAT_FIELD
+from fluvial.base.formats.versions import CHECKPOINT
 from fluvial.errors import CheckpointError, UnknownFormatError
 from fluvial.stream_apps.checkpoints.snapshots import Blocks
-from fluvial.stream_apps.upgrade.manifests import add_tables_notice, remove_tables_notice
+from fluvial.stream_apps.upgrade.manifests import upgrade_manifest
 
-# The number in the header. For a new format, raise `CHECKPOINT` instead.
-FORMAT = 2
+# For a new format, raise the version of `CHECKPOINT` instead.
+_HEADER_NUMBER = 2
 _MAGIC = b"FLCP"
 _HEAD = struct.Struct(">4sH16s")
 _DTYPES = {"<i8": 8, "<f8": 8, "|u1": 1}
@@ -78,8 +75,8 @@ class Manifest:
     @property
     def ledger(self) -> Mapping[str, Mapping[str, int]]:
         """The ledger by view."""
-        found: Mapping[str, Mapping[str, int]] = self.values.get("ledger", {})
-        return found
+        ledger: Mapping[str, Mapping[str, int]] = self.values.get("ledger", {})
+        return ledger
 
     def array_bytes(self) -> int:
         """Return the memory that its arrays take."""
@@ -91,22 +88,14 @@ class Manifest:
         return {number for stored in arrays for block in stored.blocks for number in block.chunks}
 
 
-def find_required_format(states: Iterable[Mapping[str, Any]]) -> int:
-    """Return the oldest format for some snapshots or components. One that needs a later format has it as `FORMAT_FIELD`."""
-    return max((int(state.get(FORMAT_FIELD, FORMAT)) for state in states), default=FORMAT)
-
-
 def encode_manifest(m: Manifest) -> bytes:
     """Return a manifest as bytes."""
     # JSON stores a `StoredArray` and a `StoredBlock` as the list of its fields.
     components = {name: dict(arrays) for name, arrays in m.arrays.items()}
-    values = add_tables_notice(m.values, m.arrays)
-    content = [m.next_offset, values, components]
-    version = find_required_format([values, *values.get("components", {}).values()])
-    document = content if version == FORMAT else {FORMAT_FIELD: version, "manifest": content}
+    document = CHECKPOINT.add_version({"manifest": [m.next_offset, dict(m.values), components]})
     text = json.dumps(document, separators=(",", ":")).encode()
     body = bytes(cramjam.zstd.compress(text, level=1))
-    return _HEAD.pack(_MAGIC, FORMAT, hashlib.blake2b(body, digest_size=16).digest()) + body
+    return _HEAD.pack(_MAGIC, _HEADER_NUMBER, hashlib.blake2b(body, digest_size=16).digest()) + body
 
 
 @lru_cache(16)
@@ -125,11 +114,11 @@ def _read_body(data: bytes, location: str) -> bytes:
     """Return the JSON text of an undamaged manifest with a known header."""
     if len(data) < _HEAD.size:
         raise CheckpointError("a checkpoint's manifest is truncated", hint=_HINT)
-    magic, version, body_digest = _HEAD.unpack_from(data)
-    if magic != _MAGIC or version < FORMAT:
+    magic, number, body_digest = _HEAD.unpack_from(data)
+    if magic != _MAGIC or number < _HEADER_NUMBER:
         raise CheckpointError("a checkpoint's manifest is damaged: wrong header", hint=_HINT)
-    if version > FORMAT:
-        raise CHECKPOINT.build_error(location, f"format {version} in its header")
+    if number > _HEADER_NUMBER:
+        raise CHECKPOINT.build_error(location, f"format {number} in its header")
     body = data[_HEAD.size :]
     if hashlib.blake2b(body, digest_size=16).digest() != body_digest:
         raise CheckpointError("a checkpoint's manifest is damaged: wrong digest", hint=_HINT)
@@ -144,9 +133,8 @@ def decode_manifest(data: bytes, location: str = "the checkpoint topic") -> Mani
         CheckpointError: it is damaged.
     """
     document = json.loads(_read_body(data, location))
-    if isinstance(document, dict):
-        CHECKPOINT.require_known(document, location)
-    next_offset, values, components = document["manifest"] if isinstance(document, dict) else document
+    CHECKPOINT.require_known(document, location)
+    next_offset, values, components = upgrade_manifest(document)
     arrays = {
         name: {
             n: StoredArray(dtype, tuple(shape), shuffled, tuple(map(StoredBlock._make, blocks)))
@@ -157,7 +145,7 @@ def decode_manifest(data: bytes, location: str = "the checkpoint topic") -> Mani
     dtypes = {array.dtype for component in arrays.values() for array in component.values()}
     if unknown_dtypes := dtypes - _DTYPES.keys():
         raise CHECKPOINT.build_error(location, f"an array of type {min(unknown_dtypes)}")
-    return Manifest(next_offset, remove_tables_notice(values), arrays)
+    return Manifest(next_offset, values, arrays)
 
 
 def compress_block(block: NDArray[Any], shuffled: bool) -> bytes:

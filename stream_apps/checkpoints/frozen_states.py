@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.base.formats.versions import FORMAT_FIELD
 from fluvial.stream_apps.checkpoints.snapshots import part_of, with_prefix
 
 # In a component with frozen states: their horizon, and from when each is complete, by the digest of its node.
@@ -84,7 +83,5 @@ def with_frozen_states(table: Component, components: Mapping[str, Component]) ->
         copies = [select_frozen_state(holder["arrays"], digest) for holder in current if digest in holder[FROZEN_NODES]]
         states[digest] = min(copies, key=_rank_state)
         arrays |= with_prefix(f"{FROZEN}.{digest}", states[digest])
-    if versions := [holder[FORMAT_FIELD] for holder in (table, *current) if FORMAT_FIELD in holder]:
-        table = {**table, FORMAT_FIELD: max(versions)}
     unlisted_views = sorted(name for name, holder in holders.items() if holder[FROZEN_NODES].keys() - states.keys())
     return {**table, "arrays": arrays, **summarize_frozen(horizon_ms, states), UNLISTED_VIEWS: unlisted_views}

@@ -20,8 +20,6 @@ from fluvial.stream_apps.checkpoints.links import encode_link
 from fluvial.stream_apps.checkpoints.snapshots import FileSource, Immutable, SegmentGroup, StoredFile
 
 GROUPS = "_groups"
-# The format of a checkpoint with groups.
-GROUPED_CHECKPOINT_FORMAT = 4
 
 # Returns where the file with a name is.
 FindSource = Callable[[str], FileSource]

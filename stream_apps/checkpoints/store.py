@@ -30,7 +30,6 @@ from typing import Any, NamedTuple
 
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.housekeeping import optional_step
-from fluvial.base.formats.versions import FORMAT_FIELD
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.errors import CheckpointError, FluvialError, OutdatedStorageError, PublishError
@@ -43,9 +42,8 @@ from fluvial.stream_apps.checkpoints.format import (
     compress_block,
     digest,
     encode_manifest,
-    find_required_format,
 )
-from fluvial.stream_apps.checkpoints.groups import GROUPED_CHECKPOINT_FORMAT, StoredGroup
+from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.index import ReadTopic, RecordKeyIndex, RecordsByKey, StoredRecord, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, segment_topic
 from fluvial.stream_apps.checkpoints.keys import DIVISION, SHARES_BLOCKS, StateId, chunk_key, claim_key, manifest_key
@@ -262,8 +260,6 @@ class CheckpointStore:
             values["components"] = {n: {k: v for k, v in p.items() if k != "arrays"} for n, p in parts}
             if link_numbers:
                 values[LINKS] = link_numbers
-            if uploads.names.groups:
-                values[FORMAT_FIELD] = max(find_required_format([values]), GROUPED_CHECKPOINT_FORMAT)
             manifest = Manifest(next_offset, values, writing.arrays)
             encoded = encode_manifest(manifest)
             key = manifest_key(place, line.writer, line.turn)

@@ -26,7 +26,7 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.base.formats.versions import CHECKPOINT, FORMAT_FIELD, TABLE_LIST
+from fluvial.base.formats.versions import CHECKPOINT, TABLE_LIST
 from fluvial.errors import LostFileError
 from fluvial.stream_apps.checkpoints.format import compress_block, decompress_block
 from fluvial.stream_apps.checkpoints.frozen_states import with_frozen_states
@@ -36,9 +36,6 @@ from fluvial.stream_apps.checkpoints.storage import LOST_HINT, FileStorage, loca
 
 log = logging.getLogger(__name__)
 
-FORMAT = 1
-VERSIONED_STATE_FORMAT = 2
-GROUPED_FORMAT = 3
 # It begins the names of the components that are tables.
 TABLE_PREFIX = "table:"
 LISTS = "_lists"
@@ -201,8 +198,6 @@ def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, by
             recent_files[name] = (zlib.crc32(content), len(content))
             put(f"{folder}/{name}", content)
     document = {
-        # Readers of the first format do not look at that of the state, but stop at a later one of the list.
-        FORMAT_FIELD: VERSIONED_STATE_FORMAT if FORMAT_FIELD in table.component else FORMAT,
         "table": table.name,
         "partition": table.partition,
         "topic": table.topic,
@@ -211,13 +206,12 @@ def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, by
         "declared": table.description,
         "files": [*_name_grouped_rows(table), *row_files, *recent_files],
         "recent": recent_files,
-        "state": {name: value for name, value in table.component.items() if name != "arrays"},
+        "state": CHECKPOINT.add_version({name: value for name, value in table.component.items() if name != "arrays"}),
         "segments": files,
         "arrays": {name: encode_array(array) for name, array in arrays.items()},
+        "groups": groups,
     }
-    if groups:
-        document |= {FORMAT_FIELD: GROUPED_FORMAT, "groups": groups}
-    content = json.dumps(document, separators=(",", ":")).encode()
+    content = json.dumps(TABLE_LIST.add_version(document), separators=(",", ":")).encode()
     path = f"{folder}/{LISTS}/{table.version}-{zlib.crc32(content):08x}.json"
     put(path, content)
     return path
@@ -273,8 +267,7 @@ def _read_document(storage: FileStorage, path: str) -> Mapping[str, Any]:
         raise LostFileError(f"the file {storage.url}/{path} is damaged: wrong checksum", hint=LOST_HINT)
     location = f"{storage.url}/{path}"
     document: Mapping[str, Any] = TABLE_LIST.parse(content, location)
-    CHECKPOINT.require_known(document["state"], location)
-    return document
+    return {**document, "state": CHECKPOINT.remove_version(document["state"], location)}
 
 
 def _read_group(storage: FileStorage, folder: str, name: str, checksum: int, size_bytes: int) -> StoredGroup:

@@ -6,19 +6,19 @@ import zlib
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from fluvial.base.formats.versions import FORMAT_FIELD, VIEW_LIST
+from fluvial.base.formats.versions import VIEW_LIST
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 
 VERSIONED_NAME = re.compile(r"(?P<folder>.*)/(?P<version>\d{20})(?P<suffix>\.json|-\w+\.parquet)")
 # The errors of a damaged list.
 LIST_ERRORS = (ValueError, KeyError, TypeError)
-# Beside the fields, so that a reader which does not know it ignores it, and takes care of these rows as of all others.
+# A list has this entry beside its fields if only scans need its rows.
 _OPTIONAL = "is_optional"
 
 
 def encode_view_list(fields: dict[str, Any] | None, *, is_optional: bool = False) -> bytes:
     """Return the content of a list. That of a dropped view has no fields."""
-    document = {FORMAT_FIELD: 1, "checksum": _compute_checksum(fields), "saved": fields}
+    document = VIEW_LIST.add_version({"checksum": _compute_checksum(fields), "saved": fields})
     return json.dumps(document | ({_OPTIONAL: True} if is_optional else {})).encode()
 
 

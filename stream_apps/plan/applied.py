@@ -13,7 +13,13 @@ from itertools import batched
 from typing import Any, Self
 
 from fluvial.base.formats.versions import DECLARATIONS
-from fluvial.base.transport.deployment import DeploymentRecord, open_worker_records, read_deployment_topic
+from fluvial.base.transport.deployment import (
+    DeploymentRecord,
+    open_worker_records,
+    read_deployment,
+    read_deployment_topic,
+    store_deployment,
+)
 from fluvial.errors import PipelineError, TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.declaration import SqlSource
@@ -151,14 +157,15 @@ def read_applied_files(settings: Settings) -> dict[str, str]:
 
 def store_applied(settings: Settings, applied: AppliedDeclarations) -> None:
     """Store declarations without a revision, for the holder of the lease. Blocking; raises like `store_deployment`."""
-    open_worker_records(settings).write_fenced(encode_applied(applied))
+    # Writing the record too gives it the newest version, at which the services of earlier releases stop.
+    store_deployment(settings, read_deployment(settings), encode_applied(applied))
 
 
 def encode_applied(applied: AppliedDeclarations) -> dict[str, Any]:
     """Return the JSON values that the deployment topic gets, by key."""
     packed = b64encode(zlib.compress(json.dumps(asdict(applied)).encode())).decode()
     texts = list(map("".join, batched(packed, PART_CHARACTERS, strict=False)))
-    header = {DECLARATIONS.field: DECLARATIONS.newest, "parts": len(texts)}
+    header = DECLARATIONS.add_version({"parts": len(texts)})
     return {_PART_KEY.format(part): header | {"text": text} for part, text in enumerate(texts)} | {_LEGACY_KEY: None}
 
 

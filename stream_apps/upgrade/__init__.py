@@ -1,1 +1,1 @@
-"""Converts the checkpoints of release 0.3 while they are loaded, and keeps its workers from loading newer ones."""
+"""Converts the checkpoints of earlier releases while they are loaded, and recognises their marks."""

@@ -1,13 +1,10 @@
 """A bad import is taken back with `fluvial sql`, and no reader of the log brings it back."""
 
 import io
-import subprocess
 
 import pytest
 
-from fluvial.base.transport.admin import KafkaAdmin
 from support.commands import stop
-from support.old_releases import IMPORT_MAIN, RELEASE_0_4, build_command, install_release, started_release
 from support.settings import configured
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -99,28 +96,6 @@ def test_terminal_is_asked_and_saved_events_can_be_imported_again(cluster_settin
 
         run("import", "readings", "deleted.parquet")
         assert "n=200" in run("sql", "SELECT 'n=' || count(*) FROM readings").out
-
-
-@pytest.mark.trial
-def test_no_worker_of_0_4_passes_over_a_deletion(cluster_settings, tmp_path):
-    old_python = install_release(RELEASE_0_4)
-    with deployed_views(cluster_settings, tmp_path, TABLE, is_upgraded=True) as views:
-        commands = views.commands
-        admin = KafkaAdmin.connect(views.settings.kafka)
-        import_day(views, 1, power=5)
-        command = build_command(old_python, IMPORT_MAIN + "main(['worker'])")
-        with subprocess.Popen(command, env=commands.environment, cwd=tmp_path) as worker:
-            try:
-                until(lambda: any(admin.describe_group(views.settings.worker.group).assignments.values()), 600)
-                assert "upgrade all workers" in commands.run("sql", "DELETE FROM readings", code=1).err
-            finally:
-                worker.terminate()
-        until(lambda: not admin.describe_group(views.settings.worker.group).members, 120)
-
-        assert commands.run("sql", "DELETE FROM readings").out == "200 rows deleted from readings\n"
-
-        with started_release(old_python) as old:
-            assert "KeyError: 'offsets'" in old.run(commands, "run", "--until-caught-up", code=1)
 
 
 def test_deletion_is_undone_as_printed_and_the_audit_agrees(cluster_settings, tmp_path):

@@ -1,17 +1,20 @@
 """A deployment that begins with routers, on real servers."""
 
 import asyncio
+import io
 import random
 from datetime import timedelta
 from pathlib import Path
 
+import fastavro
+import numpy as np
 import pytest
 
 from fluvial import Declaration, Fluvial
-from fluvial.base.formats.division import Division
+from fluvial.base.formats.division import PACK_SCHEMA, Division
+from fluvial.base.formats.packs import ENTRY, KEY, RECORD_BATCH
 from fluvial.base.transport.admin import count_partitions
 from fluvial.base.transport.deployment import DeploymentRecord, read_deployment
-from fluvial.base.transport.format_header import FORMAT_HEADER
 from fluvial.base.transport.ranges import read_range
 from fluvial.deployment.provision.divisions import choose_first_division, settle_division
 from fluvial.settings import Settings
@@ -97,7 +100,8 @@ def test_many_partitions_begin_with_one_task_and_their_batches_stay_whole(
         topic = views.settings.kafka.topic("orders.fluvial-tasks.1")
         [end] = read_logs(views.settings, [topic])[topic].end_offsets
         packs = [record for _, record in read_range(views.settings.kafka, topic, {0: (0, end)}) if record.value]
-        assert any(FORMAT_HEADER in dict(pack.headers) for pack in packs)
+        entries = (fastavro.schemaless_reader(io.BytesIO(pack.value[5:]), PACK_SCHEMA)["entries"] for pack in packs)
+        assert any(RECORD_BATCH in np.frombuffer(one, ENTRY)["lengths"][:, KEY] for one in entries)
 
 
 @pytest.mark.trial

@@ -15,18 +15,19 @@ import pyarrow as pa
 import pytest
 
 from fluvial.base.cassandra import connected
+from fluvial.base.formats.versions import DEPLOYMENT_RECORD
 from fluvial.base.query.views.bucket_index import BucketIndex
 from fluvial.base.transport.deployment import open_worker_records, read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.messages import write_records
 from fluvial.deployment.changes.deployed import delete_checkpoints
-from fluvial.stream_apps.checkpoints.format import Manifest, encode_manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic, manifest_key
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from support.commands import Commands, environment, stop
 from support.deployment import separate_deployment
 from support.horizons import set_horizon
+from support.newer_formats import encode_newer_manifest
 from support.old_releases import RELEASE_0_4, RELEASE_0_5, RELEASE_0_6, install_release, started_release
 from support.settings import configured
 from support.upgrade_steps import follow_upgrade_steps, list_edits
@@ -87,6 +88,7 @@ def add_unit(number, separator=" "):
 def label_fuse(amperes: int) -> str:
     return add_unit(STEPS.round_up(amperes))
 """
+NEWEST_FORMAT = f"format {DEPLOYMENT_RECORD.newest}"
 
 
 @contextmanager
@@ -155,7 +157,7 @@ def assert_newer_checkpoint_stops_both(views, run_old):
     topic = kafka.topic(checkpoint_topic(views.settings.worker.group))
     place = StateId(views.catalog.tables["readings"].topic, 0, 0)
     key = manifest_key(place, "successor", 0)
-    manifest = encode_manifest(Manifest(0, {"format": 99}, {}))
+    manifest = encode_newer_manifest()
     progress = GroupProgress(kafka)
     views.publish("readings", list_readings(2, 1))
     with views.commands.started("worker", FLUVIAL_WORKER__CHECKPOINT_SECONDS="1") as worker:
@@ -166,11 +168,9 @@ def assert_newer_checkpoint_stops_both(views, run_old):
     [worker_log] = views.commands.folder.glob("fluvial-worker-*.log")
     assert "written by a newer release" in worker_log.read_text()
 
-    # 0.4 stops even earlier at a rebuilt view with state or with microseconds in its ids, whose plan it does not know.
-    assert "totals has changed" in run_old("run", "--until-caught-up", "--pipelines", "totals", code=1)
     for command in ("apply --yes", "run --until-caught-up --only idle_days"):
         assert "written by a newer release" in views.commands.run(*command.split(), code=1).err
-        assert "not enough values to unpack" in run_old(*command.replace("--only", "--pipelines").split(), code=1)
+        assert NEWEST_FORMAT in run_old(*command.replace("--only", "--pipelines").split(), code=1)
     last_values = {record.key: record.value for record in read_topic(kafka, topic, {0: (0, None)})}
     assert last_values[key] == manifest
 
@@ -201,7 +201,7 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
     views.expire(list(views.catalog.plans()))
     views.expire([views.catalog.results["daily"].result_topic])  # now only Cassandra has its frozen rows
 
-    first_check, *_, last_check = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
+    first_check, *_, last_check = follow_upgrade_steps(views.commands, start_services=views.catch_up)
     assert not list_edits(first_check)
     for finding in ("the checkpoints of fuses do not cover", "the frozen rows of daily are not saved"):
         assert finding in first_check
@@ -251,9 +251,11 @@ def test_deployment_continues_in_its_tasks_with_its_snapshot_and_its_backup(depl
     # Release 0.6 has left this in deployments that began with an earlier one.
     open_worker_records(views.settings).write({"way-back": {"is_open": True}})
 
-    first_check, *_ = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
+    first_check, *_ = follow_upgrade_steps(views.commands, start_services=views.catch_up)
     assert not list_edits(first_check)
     assert read_deployment(views.settings).rebuilds == old_rebuilds
+    for command in ("worker", "sink", "apply --yes"):
+        assert NEWEST_FORMAT in run_old(*command.split(), code=1)
     # The first meter was idle at the start of each batch of readings, and lookups skip the days between these.
     index = BucketIndex(views.session, views.settings.cassandra.keyspace, "idle")
     idle_days = [(NOW - timedelta(days=age_days)).date() for age_days in (90, 70, 10)]
@@ -319,16 +321,10 @@ class Traffic:
 
 @contextmanager
 def switching_services(views):
-    """Provide a function that replaces the running services with those that its argument starts."""
+    """Provide a function that runs the services with its argument, and one that stops them."""
     with ExitStack() as stack:
         running = []
-
-        def switch(start):
-            if running:
-                stop(running.pop())
-            running.append(stack.enter_context(start("run")))
-
-        yield switch
+        yield lambda start: running.append(stack.enter_context(start("run"))), lambda: stop(running.pop())
         stop(running.pop())
 
 
@@ -348,7 +344,7 @@ def test_deployment_is_upgraded_under_traffic(release, cluster_settings, tmp_pat
     sql = SQL + FURTHER_SQL
     with (
         deployed_by_release(release, cluster_settings, tmp_path, partitions, tasks, sql) as (views, run_old),
-        switching_services(views) as switch,
+        switching_services(views) as (start_services, stop_services),
     ):
         run = views.commands.run
         traffic = Traffic(views)
@@ -357,9 +353,10 @@ def test_deployment_is_upgraded_under_traffic(release, cluster_settings, tmp_pat
         views.expire(sorted({*(table.topic for table in catalog.tables.values()), *catalog.plans()}))
 
         with traffic.flowing():
-            switch(partial(release.start, views.commands))
+            start_services(partial(release.start, views.commands))
         with traffic.flowing():
-            first_check, *_ = follow_upgrade_steps(views.commands, partial(switch, views.commands.started))
+            start_new_services = partial(start_services, views.commands.started)
+            first_check, *_ = follow_upgrade_steps(views.commands, start_new_services, stop_services)
             assert not list_edits(first_check)
             set_horizon(views, "readings", timedelta(days=60))
         with traffic.flowing():

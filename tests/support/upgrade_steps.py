@@ -11,12 +11,15 @@ _STEP = re.compile(r"^\d+\. .*(?:\n(?:   .*)?$)*", re.M)
 _COMMAND = re.compile(r"^ +\$ fluvial (.+)$", re.M)
 
 
-def follow_upgrade_steps(commands: Commands, replace_services: Callable[[], object]) -> list[str]:
-    """Return what each step has printed. The step without a command is the one that replaces the services."""
+def follow_upgrade_steps(
+    commands: Commands, start_services: Callable[[], object], stop_services: Callable[[], object] = lambda: None
+) -> list[str]:
+    """Return what each step has printed. The two steps without a command stop the old services and start the new ones."""
     outputs = []
+    actions = iter((stop_services, start_services))
     for step in _read_steps("Upgrade a deployment"):
         if not step:
-            replace_services()
+            next(actions)()
         outputs.append("".join(commands.run(*arguments).out for arguments in step))
     return outputs
 

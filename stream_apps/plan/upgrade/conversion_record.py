@@ -51,12 +51,12 @@ def decode_conversion(value: bytes) -> Conversion | None:
     """Return what `store_conversion` has written."""
     if (document := CONVERSION.parse(value, "the deployment topic")) is None:
         return None
-    return Conversion(**{name: value for name, value in document.items() if name != CONVERSION.field})
+    return Conversion(**CONVERSION.remove_version(document, "the deployment topic"))
 
 
 def store_conversion(settings: Settings, conversion: Conversion | None) -> None:
     """Replace the record, for the holder of the lease. None ends the conversion. Blocking; raises like `store_deployment`."""
-    document = conversion and asdict(conversion) | {CONVERSION.field: CONVERSION.newest}
+    document = conversion and CONVERSION.add_version(asdict(conversion))
     open_worker_records(settings).write_fenced({_KEY: document})
 
 

@@ -107,7 +107,9 @@ class _SavedChecker:
         """Let DuckDB bind the text of a view with the macros themselves. Only it knows which types they accept."""
         if self._unbound_functions & find_called_names([view.text]):
             return
-        if not all(self._create_source(reference, ()) for reference in find_references(view.former)):
+        # The query of a view with carried rows may have copies of other views, which its text only names.
+        references = [*find_references(view.former), *find_references(View(view.name, view.text))]
+        if not all(self._create_source(reference, ()) for reference in references):
             return
         try:
             self._cursor.sql(f"FROM ({view.text}\n)")

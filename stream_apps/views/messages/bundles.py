@@ -19,7 +19,6 @@ from fluvial.stream_apps.views.messages.shuffle import Piece, Routes, Sender, Se
 from fluvial.stream_apps.worker.operators.batch import EVENT
 from fluvial.stream_apps.worker.operators.protocol import Flow
 
-BUNDLE_FORMAT = 2
 # Precedes each piece: the line of its address, its node, its sequence, whether it is the last of its message, and its length.
 _PIECE_HEADER = struct.Struct(">HhI?I")
 
@@ -49,7 +48,7 @@ class BundledRecords(ShuffledRecords):
         for bundle in self._fill_bundles():
             fields = {
                 "event_time": bundle.first.event_time,
-                "format": BUNDLE_FORMAT,
+                "format": SHUFFLE_MESSAGE.newest,
                 "sender": bundle.first.sender,
                 "sender_offset": bundle.first.sender_offset,
                 "addresses": "\n".join(bundle.lines),
@@ -74,8 +73,8 @@ def route_bundles(flow: Flow) -> Routes:
     routes: Routes = defaultdict(list)
     events = flow.batch.events
     rows = np.flatnonzero(flow.batch.kind == EVENT)
-    for version in set(events.longs("format").values[rows].tolist()) - {BUNDLE_FORMAT}:
-        raise SHUFFLE_MESSAGE.build_error(f"{flow.records.topic}[{flow.records.partition}]", f"format {version}")
+    for version in set(events.longs("format").values[rows].tolist()):
+        SHUFFLE_MESSAGE.require_version(version, f"{flow.records.topic}[{flow.records.partition}]")
     record_rows = flow.records.offset.searchsorted(flow.batch.offset[rows])
     numbers = (rows, record_rows, events.longs("sender").values[rows], events.longs("sender_offset").values[rows])
     for row, record_row, partition, sender_offset in zip(*(column.tolist() for column in numbers), strict=True):

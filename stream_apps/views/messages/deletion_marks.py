@@ -16,7 +16,6 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.base.formats.record_batches import header_value, header_values
-from fluvial.base.transport.format_header import FORMAT_HEADER
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.plans import TopicPlan
@@ -34,7 +33,6 @@ DELETION_HEADER = "fluvial-delete"
 EVENTS_HEADER = "fluvial-delete-events"
 # In the place of the first, in a lasting mark.
 LASTING_HEADER = "fluvial-delete-lasting"
-DELETION_FORMAT = b"3"
 
 
 @dataclass(frozen=True, eq=False)
@@ -62,8 +60,8 @@ class DeletionMark:
         """Return the record for its partition."""
         fields = {name: value for name, value in vars(self).items() if name != "events"}
         mark = mark_record(plan, partition, header, json.dumps(fields).encode())
-        headers = ((EVENTS_HEADER, self.events.astype("<i8").tobytes()), (FORMAT_HEADER, DELETION_FORMAT))
-        return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
+        events_header = (EVENTS_HEADER, self.events.astype("<i8").tobytes())
+        return ProducerRecord(mark.key, None, (*mark.headers, events_header), partition)
 
     def fits(self, table: SqlTable) -> bool:
         """Return whether it is sure to remove the same events under a declaration, which may have been edited since."""

@@ -14,11 +14,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.base.formats.columnar.records import EARLIEST_MS, I64, Mask, RecordColumns
-from fluvial.base.formats.record_batches import TICK_HEADER, UPSTREAM_HEADER, header_value
+from fluvial.base.formats.record_batches import TICK_HEADER, header_value
+from fluvial.base.formats.versions import MARK
 from fluvial.base.transport.erased import hash_id
-from fluvial.base.transport.format_header import FORMAT_HEADER
+from fluvial.base.transport.format_header import build_version_header
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.stream_apps.plan.plans import TopicPlan
+from fluvial.stream_apps.upgrade.marks import is_legacy_barrier
 from fluvial.stream_apps.views.messages.epoch_numbers import FIRST_ERA_START, MAX_AHEAD_MS
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 
@@ -39,8 +41,6 @@ LOCAL_EPOCH = 0
 # On a refresh mark: the ``worker.view_memory_mb`` that applies to the view from here on.
 MEMORY_HEADER = "fluvial-view-memory"
 _MIN_MEMORY_MB = 256
-# From this format on, a barrier does not wait for records with a timestamp in the future, and its epoch may have an era.
-BARRIER_FORMAT = b"2"
 _MAX_EPOCH = (1 << 63) - 1
 # An erasure mark has at least so many buckets. With many ids it has more, so that as few values need the slow hash.
 _BUCKETS = 256
@@ -50,11 +50,8 @@ _MAX_BUCKETS = 1 << 22
 
 def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> ProducerRecord:
     """Return a mark. It is stored as a tick for the earliest possible time, which tells it from the ticks in old topics."""
-    headers = ((TICK_HEADER, b"%d" % EARLIEST_MS), (header, value))
-    if plan.upstream is None:
-        return ProducerRecord(MARK_KEY, None, headers, partition)
-    # During a rolling upgrade, workers of earlier releases refuse a mark in the shuffle topic without this header.
-    return ProducerRecord(None, None, (*headers, (UPSTREAM_HEADER, b"0")), partition)
+    headers = ((TICK_HEADER, b"%d" % EARLIEST_MS), (header, value), build_version_header(MARK))
+    return ProducerRecord(MARK_KEY if plan.upstream is None else None, None, headers, partition)
 
 
 def refresh_mark(
@@ -63,8 +60,6 @@ def refresh_mark(
     """Return a mark at which some views refresh. ``generations`` is by their names."""
     mark = mark_record(plan, partition, EPOCH_HEADER, b"%d" % epoch)
     headers = [(REFRESH_HEADER + view, b"%d" % generation) for view, generation in generations.items()]
-    if epoch != LOCAL_EPOCH:
-        headers.append((FORMAT_HEADER, BARRIER_FORMAT))
     return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
 
 
@@ -110,12 +105,12 @@ class EpochMark:
     def read(cls, records: RecordColumns, row: int) -> Self | None:
         """Return the mark in a record, if it has a valid epoch."""
         text = header_value(records, row, EPOCH_HEADER) or b""
-        is_first_format = header_value(records, row, FORMAT_HEADER) != BARRIER_FORMAT
-        epoch_limit = FIRST_ERA_START if is_first_format else _MAX_EPOCH
+        is_legacy = is_legacy_barrier(records, row)
+        epoch_limit = FIRST_ERA_START if is_legacy else _MAX_EPOCH
         if not text.isdigit() or len(text) >= 20 or int(text) >= epoch_limit:
             return None
         time_ms = int(records.timestamp[row])
-        max_time_ms = math.inf if is_first_format else time_ms + MAX_AHEAD_MS
+        max_time_ms = math.inf if is_legacy or int(text) == LOCAL_EPOCH else time_ms + MAX_AHEAD_MS
         return cls(int(text), int(records.offset[row]), time_ms, max_time_ms)
 
 
@@ -168,7 +163,7 @@ class ErasureMark:
         buckets: some bits of a fast hash of each, so that few values need the slow one.
         is_for_all_views: if not, a view with a private copy only erases by the columns that it needs.
         expiring_tables: those with a retention that get this mark. Views remove the orphans of their events.
-        bucket_count: a power of two. A reader that does not know it takes the last eight bits, and passes on only these.
+        bucket_count: a power of two. Hashes are divided among so many buckets.
     """
 
     column: str
@@ -208,7 +203,7 @@ class ErasureMark:
     def to_json(self) -> bytes:
         """Return its stored form, which is one line."""
         fields = asdict(self)
-        if self.bucket_count == _BUCKETS:  # workers of all releases must pass on the same bytes
+        if self.bucket_count == _BUCKETS:  # a purge that is repeated must have the bytes with which it was first sent
             del fields["bucket_count"]
         return json.dumps(fields).encode()
 

@@ -12,8 +12,9 @@ from fluvial.base.formats.columnar.strings import compact_strings
 from fluvial.base.formats.division import MAX_PACK_BYTES, MAX_PACK_RECORDS
 from fluvial.base.formats.packs import GUESSED_HEADER, RECORD_BATCH, Pack, copy_records
 from fluvial.base.formats.record_batches import TICK_HEADER, null_value_longs, walk
+from fluvial.base.formats.versions import PACK
 from fluvial.base.transport.fetch import FetchedBatch
-from fluvial.base.transport.format_header import FORMAT_HEADER
+from fluvial.base.transport.format_header import build_version_header
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.base.transport.truncations import find_truncations
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
@@ -27,7 +28,6 @@ CONTENT_BYTES = 512 << 10
 _OVERHEAD_BYTES = 1_024
 # For each partition.
 _OFFSET_BYTES = 16
-_BATCH_HEADERS = ((FORMAT_HEADER, b"2"),)
 
 
 class Packer:
@@ -93,6 +93,7 @@ class Packer:
         start_offsets = np.zeros_like(merged.next_offsets)
         start_offsets[: len(self.next_offsets)] = self.next_offsets
         guess_headers = ((GUESSED_HEADER, b""),) if self._chooser.has_guessed else ()
+        headers = (build_version_header(PACK), *guess_headers)
         packs = []
         for task, (task_begin, task_end) in enumerate(pairwise(task_bounds.tolist())):
             first_offsets = start_offsets
@@ -105,8 +106,7 @@ class Packer:
                 pack = Pack(
                     self._generation, self.origin_id, unrouted, first_offsets, next_offsets, own_entries, own_contents
                 )
-                headers = _BATCH_HEADERS if is_batch[begin:end].any() else ()
-                packs.append(ProducerRecord(None, pack.encode(self.schema_id), (*headers, *guess_headers), task))
+                packs.append(ProducerRecord(None, pack.encode(self.schema_id), headers, task))
                 first_offsets = next_offsets
         self.next_offsets = merged.next_offsets
         self._chooser.has_guessed &= unrouted > 0  # whole batches get their tasks before they wait in the merge

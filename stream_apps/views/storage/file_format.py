@@ -27,7 +27,7 @@ from fluvial.base.formats.columnar.flat_rows import flatten_table
 from fluvial.base.formats.columnar.integers import find_remainders, list_distinct
 from fluvial.base.formats.columnar.interval_structs import INTERVAL, intervals_to_structs, structs_to_intervals
 from fluvial.base.formats.columnar.records import F64, I64
-from fluvial.base.formats.versions import FORMAT_FIELD, ROW_FILE
+from fluvial.base.formats.versions import ROW_FILE
 from fluvial.stream_apps.plan.views.nodes import ID, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, hash_rows, view_texts
 
@@ -53,10 +53,6 @@ _HASH_DISTANCE = 1 << 34
 _METADATA_KEY = b"fluvial"
 PARQUET_MAGIC = b"PAR1"
 _STREAM_MAGIC = b"\xff\xff\xff\xff"
-# The format of files with intervals.
-_INTERVAL_FORMAT = 2
-# The format of files whose ids are left out.
-_HASHED_FORMAT = 3
 # Ids are recognized as hashes of up to so many columns. Their seed is one more than their partition.
 _MAX_HASHED_COLUMNS = 4
 _SEEDS = range(1, 65)
@@ -257,7 +253,7 @@ def _write_parquet(rows: pa.Table, block_rows: int | None) -> pa.Buffer:
         stored.schema,
         compression=compression,
         compression_level=level,
-        data_page_version="1.0",  # a former release that takes over cannot read single pages of version 2
+        data_page_version="1.0",
         write_batch_size=_WRITTEN_ROWS,
         max_rows_per_page=block_rows,
         data_page_size=None if block_rows is None else _MAX_PAGE_BYTES,
@@ -272,11 +268,7 @@ def _write_parquet(rows: pa.Table, block_rows: int | None) -> pa.Buffer:
             "schema": base64.b64encode(rows.schema.serialize()).decode(),
             "reductions": reductions,
         }
-        if INTERVAL in rows.schema.types:
-            metadata[FORMAT_FIELD] = _INTERVAL_FORMAT
-        if id_hash:
-            metadata[FORMAT_FIELD] = _HASHED_FORMAT
-        writer.add_key_value_metadata({_METADATA_KEY: json.dumps(metadata)})
+        writer.add_key_value_metadata({_METADATA_KEY: json.dumps(ROW_FILE.add_version(metadata))})
     return sink.getvalue()
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from confluent_kafka import TopicPartition
 
 from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.formats.versions import DEPLOYMENT_RECORD
 from fluvial.base.transport.admin import admin_client
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.changes.deployed import read_deployed
@@ -162,9 +163,8 @@ class UpgradeTrial(ConvergenceTrial):
             timeout=START_SECONDS,
             check=False,
         )
-        refusals = ("upgrade this worker", "not enough values to unpack")  # at format 2, and at later ones
-        if outcome.returncode != 1 or not any(refusal in outcome.stderr for refusal in refusals):
-            self.add_violation(f"the old worker has not refused the new checkpoints: {outcome.stderr[-1000:]}")
+        if outcome.returncode != 1 or f"format {DEPLOYMENT_RECORD.newest}" not in outcome.stderr:
+            self.add_violation(f"the old worker has not refused the upgraded deployment: {outcome.stderr[-1000:]}")
         log_file = self.folder / f"{self.workers[0]}.log"
         log_length = len(log_file.read_text())
         self._start_service(self.workers[0])

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from fluvial.base.archive.reader import RECORDS, archived_files, archived_partitions, open_file, time_unit_of, verify
+from fluvial.base.archive.reader import RECORDS, archived_files, archived_partitions, open_file, verify
 from fluvial.base.archive.storage import ArchiveFile, ArchiveStorage, Extent
 from fluvial.base.archive.writer import RAW, ChecksummedFile, parquet_writer
 from fluvial.base.formats.columnar.records import EVERY_PARTITION
@@ -55,7 +55,7 @@ def rewrite_file(file: ArchiveFile, topic: str, partition: int, change: Callable
                             rows += group.num_rows
                             latest = pc.max(group["timestamp"]).cast(pa.timestamp("ms", tz="UTC"))
                             latest_ms = max(latest_ms, latest.value)
-                    writer.add_key_value_metadata(replace(footer, rows=rows, time_unit=time_unit_of(schema)).metadata())
+                    writer.add_key_value_metadata(replace(footer, rows=rows).metadata())
             extent = Extent(max(footer.follows, 0), file.first, file.next, output.crc, latest_ms)
             storage.replace(file, data, topic, partition, extent)
         except BaseException:

@@ -27,7 +27,6 @@ from fluvial.base.archive.reader import (
     archived_files,
     check_chain,
     open_file,
-    time_unit_of,
     verify,
 )
 from fluvial.base.archive.storage import Extent
@@ -265,7 +264,6 @@ class PartitionWriter:
             after,
             self._follows,
             done.rows,
-            time_unit_of(self._rows.schema),
         )
         done.parquet.add_key_value_metadata(footer.metadata())
         done.parquet.close()

@@ -3,7 +3,7 @@
 Every service may commit, and whoever shows its lag reads the commits anyway. They also outlast restarts and rebalances.
 
 Notes follow all other metadata, as compressed JSON in Base85. The positions of views end in the same encoding, so their
-readers, also those of earlier releases, take the notes for further bytes after the compressed data, and ignore them.
+readers take the notes for further bytes after the compressed data, and ignore them.
 """
 
 import base64

@@ -8,64 +8,22 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import partial
-from typing import Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 from fluvial.base.formats.division import Division
 from fluvial.base.formats.versions import DEPLOYMENT_RECORD
 from fluvial.base.transport.control import ControlTopic
+from fluvial.base.upgrade.deployment_records import upgrade_deployment
 from fluvial.settings import Settings
 
-FORMAT = 1
-# Of a record with seeds. A worker that ignored them would start these views without the rows of their tables.
-SEEDED_FORMAT = 2
-# Of a record with edits of tables. A reader that ignored them would read their old records under the new declarations,
-# and would store nulls in required columns.
-EDITED_FORMAT = 3
-_EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows", "snapshot", "moved_seed"})
-# Of a record with a division. A worker that ignored it would read the topics of the tables again, without their state.
-DIVIDED_FORMAT = 4
-# Of a record with cleared columns. A reader that ignored them would give them the values of dropped ones.
-CLEARED_FORMAT = 5
-# Of a record with undone writes. A reader that ignored their headers would bring their records back in a rebuild.
-UNDONE_WRITES_FORMAT = 6
-# Of a record in which a renamed column reuses a name. A reader that took it for a new column would lose its values.
-REPLACED_NAME_FORMAT = 7
-# Of a record with a kept generation. A reader that ignored it would begin a new generation with only some of the rows.
-KEPT_GENERATION_FORMAT = 8
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 # In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
 PRESENT_STATE = "present"
 _KEY = "deployment"
 _TABLE_PREFIX = "table:"
-# They are stored beside the rebuilds, where readers ignore what they do not know.
-_OUTER_ATTRIBUTES = ("losses", "dropped_before_ms", "former_tasks")
-# Readers of the first format reject these, so they are left out if they are empty.
-_LATER_ATTRIBUTES = frozenset(
-    {"seed", "tables", "frozen_rows", "kept_generation", *_EDITED_ATTRIBUTES, *_OUTER_ATTRIBUTES}
-)
-# Only the rebuild of a view has these.
-_VIEW_ATTRIBUTES = (
-    "tables",
-    "frozen_rows",
-    "has_restored_rows",
-    "snapshot",
-    "kept_generation",
-    "losses",
-    "dropped_before_ms",
-)
-# Each stored rebuild has these, whatever its kind. Tables use two of them, and a `LegacyRebuild` may use all.
-_FIRST_ATTRIBUTES: Mapping[str, Any] = {
-    "topic": "",
-    "first_offsets": (),
-    "end_offsets": (),
-    "right": None,
-    "horizon": None,
-    "deletes_from": None,
-    "keeps_below": 0,
-    "lost_log": None,
-    "rules": {},
-    "combines_partitions": False,
-}
 
 # Services leave out what `fluvial apply` is altering ("paused"). Then they read the log.
 Status = Literal["paused", "log", "done", "removed"]
@@ -345,7 +303,7 @@ class DeploymentRecord:
         return self._select_rebuild(_TABLE_PREFIX + name.removeprefix(_TABLE_PREFIX), TableRebuild)
 
     def _select_rebuild[Kind: Rebuild](self, name: str, kind: type[Kind]) -> Kind:
-        """The stored form does not show the kind of a removed one. And a view can take the name of a `LegacyRebuild`."""
+        """Return a rebuild as the expected kind. It can have another one, because a view may take the name of a pipeline."""
         rebuild = self.rebuilds.get(name) or kind(status="done")
         if isinstance(rebuild, kind):
             return rebuild
@@ -450,55 +408,10 @@ def _encode_json(value: Any) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode()
 
 
-def choose_format(deployment: DeploymentRecord) -> int:
-    """Return the version with which a record is stored."""
-    return int(_build_document(deployment)["format"])
-
-
 def _build_document(deployment: DeploymentRecord) -> dict[str, Any]:
-    stored: dict[str, Any] = asdict(deployment) | {"format": FORMAT}
-    del stored["worker_generation"]
-    stored["rebuilds"] = {name: _encode_rebuild(rebuild) for name, rebuild in deployment.rebuilds.items()}
-    for name, rebuild in stored["rebuilds"].items():
-        for attribute in filter(rebuild.get, _OUTER_ATTRIBUTES):
-            stored.setdefault(attribute, {})[name] = rebuild.pop(attribute)
-    if any(one.seed for rebuild in deployment.rebuilds.values() for one in rebuild.inputs):
-        stored["format"] = SEEDED_FORMAT
-    if not deployment.skippable_offsets:
-        del stored["skippable_offsets"]
-    if not deployment.required_columns:
-        del stored["required_columns"]
-    if deployment.required_columns or any(_EDITED_ATTRIBUTES & one.keys() for one in stored["rebuilds"].values()):
-        stored["format"] = EDITED_FORMAT
-    if deployment.division.is_routed or deployment.seal:
-        stored["format"] = DIVIDED_FORMAT
-    else:
-        del stored["division"], stored["seal"], stored["lifted_seal"]
-    for edit in (edit for rebuild in stored["rebuilds"].values() for edit in rebuild.get("edits", ())):
-        if edit["cleared_columns"]:
-            stored["format"] = CLEARED_FORMAT
-        else:
-            del edit["cleared_columns"], edit["generation"]
-    statements = (statement for one in stored["rebuilds"].values() for statement in one.get("undone_deletions", ()))
-    if not all(map(str.isalnum, statements)):  # the id of marks is a hexadecimal number, that of records a time
-        stored["format"] = UNDONE_WRITES_FORMAT
-    edits = (edit for rebuild in stored["rebuilds"].values() for edit in rebuild.get("edits", ()))
-    if any(edit["columns"].keys() & edit.get("cleared_columns", ()) for edit in edits):
-        stored["format"] = REPLACED_NAME_FORMAT
-    if any("kept_generation" in rebuild for rebuild in stored["rebuilds"].values()):
-        stored["format"] = KEPT_GENERATION_FORMAT
-    return stored
-
-
-def _encode_rebuild(rebuild: Rebuild) -> dict[str, Any]:
-    stored = {**_FIRST_ATTRIBUTES, **asdict(rebuild)}
-    stored["tables"] = list(map(_drop_empty, stored.pop("inputs")))
-    stored |= stored.pop("attributes", {})
-    return _drop_empty(stored)
-
-
-def _drop_empty(stored: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in stored.items() if value or name not in _LATER_ATTRIBUTES}
+    document = asdict(deployment)
+    del document["worker_generation"]
+    return DEPLOYMENT_RECORD.add_version(document)
 
 
 def decode_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
@@ -507,54 +420,42 @@ def decode_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
     Raises:
         UnknownFormatError: a newer release has written it.
     """
-    stored = DEPLOYMENT_RECORD.parse(value, "the deployment topic")
-    for attribute in _OUTER_ATTRIBUTES:
-        for name, outer_value in stored.get(attribute, {}).items():
-            stored["rebuilds"][name][attribute] = outer_value
-    rebuilds = {name: _decode_rebuild(name, rebuild) for name, rebuild in stored["rebuilds"].items()}
-    return DeploymentRecord(
-        worker_generation,
-        rebuilds,
-        stored["recorded_generation"],
-        stored["revision"],
-        stored.get("reloads", 0),
-        tuple(stored.get("live_former_views", ())),
-        stored.get("is_altering", False),
-        stored.get("retentions", {}),
-        stored.get("required_columns", {}),
-        Division(**stored.get("division", {})),
-        stored.get("seal", 0),
-        stored.get("lifted_seal", 0),
-        stored.get("skippable_offsets", {}),
+    stored = upgrade_deployment(DEPLOYMENT_RECORD.parse(value, "the deployment topic"))
+    return _build(
+        DeploymentRecord,
+        stored,
+        worker_generation=worker_generation,
+        rebuilds={name: _decode_rebuild(name, rebuild) for name, rebuild in stored["rebuilds"].items()},
+        division=Division(**stored.get("division", {})),
     )
 
 
 def _decode_rebuild(name: str, stored: Mapping[str, Any]) -> Rebuild:
-    values: dict[str, Any] = {key: tuple(value) if isinstance(value, list) else value for key, value in stored.items()}
-    attributes = {key: stored[key] for key, empty in _FIRST_ATTRIBUTES.items() if values.get(key, empty) != empty}
-    kind: type[Rebuild] = LegacyRebuild if attributes else Rebuild
-    if name.startswith(_TABLE_PREFIX):
-        kind = TableRebuild
-    elif any(map(stored.get, _VIEW_ATTRIBUTES)):
-        kind = ViewRebuild
-    values["attributes"] = attributes
-    if values["status"] == "archive":  # earlier releases had this second phase before the log
-        values["status"] = "paused"
-    if frozen_rows := stored.get("frozen_rows"):
-        values["frozen_rows"] = FrozenRows(**frozen_rows)
-    if kept_generation := stored.get("kept_generation"):
-        values["kept_generation"] = KeptGeneration(**kept_generation)
-    values["inputs"] = tuple(map(_decode_input, stored.get("tables", ())))
-    values["edits"] = tuple(RecordedEdit(**edit) for edit in stored.get("edits", ()))
-    values["former_tasks"] = tuple(FormerTask(**task) for task in stored.get("former_tasks", ()))
-    values["losses"] = tuple(AcceptedLoss(**loss) for loss in stored.get("losses", ()))
-    return kind(**{one.name: values[one.name] for one in fields(kind) if one.name in values})
-
-
-def _decode_input(stored: Mapping[str, Any]) -> RebuildInput:
-    return RebuildInput(
-        stored["topic"], tuple(stored["first_offsets"]), tuple(stored["end_offsets"]), stored.get("seed", 0)
+    kind = (
+        TableRebuild if name.startswith(_TABLE_PREFIX) else LegacyRebuild if stored.get("attributes") else ViewRebuild
     )
+    frozen_rows = stored.get("frozen_rows")
+    kept_generation = stored.get("kept_generation")
+    return _build(
+        kind,
+        stored,
+        inputs=tuple(_build(RebuildInput, one) for one in stored["inputs"]),
+        losses=tuple(AcceptedLoss(**loss) for loss in stored.get("losses", ())),
+        frozen_rows=FrozenRows(**frozen_rows) if frozen_rows else None,
+        kept_generation=KeptGeneration(**kept_generation) if kept_generation else None,
+        edits=tuple(_decode_edit(edit) for edit in stored.get("edits", ())),
+        former_tasks=tuple(FormerTask(**task) for task in stored.get("former_tasks", ())),
+    )
+
+
+def _decode_edit(stored: Mapping[str, Any]) -> RecordedEdit:
+    return RecordedEdit(**{**stored, "cleared_columns": stored.get("cleared_columns") or ()})
+
+
+def _build[Kind: DataclassInstance](kind: type[Kind], stored: Mapping[str, Any], **decoded: Any) -> Kind:
+    """Return a dataclass with those of the stored and the decoded attributes that it has. Lists become tuples."""
+    values = {name: tuple(value) if isinstance(value, list) else value for name, value in stored.items()} | decoded
+    return kind(**{one.name: values[one.name] for one in fields(kind) if one.name in values})
 
 
 def open_worker_records(settings: Settings) -> ControlTopic[Any]:

@@ -22,7 +22,7 @@ from fluvial.base.formats.columnar.records import (
     RecordColumns,
     take_records,
 )
-from fluvial.base.formats.versions import ERASURE_ENTRY, FORMAT_FIELD
+from fluvial.base.formats.versions import ERASURE_ENTRY
 from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.control import ControlTopic
 from fluvial.base.transport.offset_bitmaps import OffsetBitmaps
@@ -35,9 +35,6 @@ OFFSETS_PER_RECORD = 100_000
 
 ErasedOffsets = Mapping[PartitionId, I64]
 NOTHING_ERASED: ErasedOffsets = {}
-# The format of `announce_deletions`.
-_DELETIONS_FORMAT = 2
-# Every other entry has a partition and offsets, so that earlier releases can read the list.
 _NO_OFFSETS = np.zeros(0, np.int64)
 
 
@@ -92,7 +89,7 @@ def erased_list(kafka: KafkaSettings) -> ControlTopic[dict[str, Any]]:
     """Return the topic with the entries of the list."""
     topic = kafka.topic(ERASED_TOPIC)
     parse = partial(ERASURE_ENTRY.parse, location=topic)
-    return ControlTopic(kafka, topic, lambda entry: json.dumps(entry).encode(), parse)
+    return ControlTopic(kafka, topic, lambda entry: json.dumps(ERASURE_ENTRY.add_version(entry)).encode(), parse)
 
 
 def read_erased(
@@ -236,15 +233,13 @@ def store_erased(
 
 
 def announce_deletions(kafka: KafkaSettings, topic: str, deletion: AnnouncedDeletion) -> None:
-    """Note that a topic gets deletion marks. The entry has no offsets, which stops readers that know no deletions. Blocking.
+    """Note that a topic gets deletion marks. Blocking.
 
     Raises:
         TransportError: Kafka does not accept it.
     """
     fields = asdict(deletion)
-    # Some readers refuse further fields in "deletion".
-    entry = {FORMAT_FIELD: _DELETIONS_FORMAT, "topic": topic, "has_deletions": True, "place": fields.pop("place")}
-    entry["deletion"] = fields
+    entry = {"topic": topic, "has_deletions": True, "place": fields.pop("place"), "deletion": fields}
     _write_entries(kafka, {f"{topic}|deletions|{deletion.statement}": entry})
 
 

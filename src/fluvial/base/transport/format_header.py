@@ -1,4 +1,4 @@
-"""The header with which a newer release labels the marks and result records that this release would misread."""
+"""The header with the version of a mark, a pack or a result record. A record without it has the first version."""
 
 import numpy as np
 
@@ -7,6 +7,11 @@ from fluvial.base.formats.record_batches import header_values
 from fluvial.base.formats.versions import StoredFormat
 
 FORMAT_HEADER = "fluvial-format"
+
+
+def build_version_header(stored_format: StoredFormat) -> tuple[str, bytes]:
+    """Return the header for a record that this release writes."""
+    return FORMAT_HEADER, b"%d" % stored_format.newest
 
 
 def require_known_records(records: RecordColumns, stored_format: StoredFormat, selection: Mask | None = None) -> None:

@@ -10,16 +10,10 @@ from dataclasses import dataclass, field
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment
 from aiokafka.protocol.admin import DescribeGroupsRequest
 
-from fluvial.base.formats.versions import MARK
 from fluvial.base.transport.broker_requests import ask_coordinator, require_success
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.settings import KafkaSettings
 
-_TRAILER_PREFIX = b"fluvial-mark:"
-# Ends the metadata with which a member joins, and names the newest marks that it reads. Leaders of all releases ignore it.
-MARK_FORMAT_TRAILER = b"%s%d" % (_TRAILER_PREFIX, MARK.newest)
-# Precedes that trailer if the member, as a sink, writes the index of buckets.
-INDEXES_BUCKETS = b"fluvial-indexes-buckets;"
 # As librdkafka calls them in the list of all groups.
 _STATE_NAMES = {"PreparingRebalance": "preparing_rebalancing", "CompletingRebalance": "completing_rebalancing"}
 
@@ -31,10 +25,6 @@ class GroupDescription:
     state: str
     members: Mapping[str, str]
     assignments: Mapping[str, set[PartitionId]] = field(default_factory=dict)
-    #: The newest format of marks that each member reads. None during a rebalance.
-    mark_formats: Mapping[str, int | None] = field(default_factory=dict)
-    #: The members that announce `INDEXES_BUCKETS`. None does during a rebalance.
-    indexing_members: frozenset[str] = frozenset()
 
 
 MISSING_GROUP = GroupDescription("missing", {})
@@ -56,16 +46,7 @@ def request_description(kafka: KafkaSettings, group: str, timeout_seconds: float
         _STATE_NAMES.get(state, state.lower()),
         {member["member_id"]: member["client_host"].lstrip("/") for member in members},
         {member["member_id"]: _decode_assignment(member["member_assignment"]) for member in members},
-        {member["member_id"]: _read_mark_format(member["member_metadata"]) for member in members},
-        frozenset(member["member_id"] for member in members if INDEXES_BUCKETS in (member["member_metadata"] or b"")),
     )
-
-
-def _read_mark_format(metadata: bytes | None) -> int | None:
-    if not metadata:
-        return None
-    _, _, number = metadata.rpartition(_TRAILER_PREFIX)
-    return int(number) if number.isdigit() else 1
 
 
 def _decode_assignment(encoded: bytes | None) -> set[PartitionId]:

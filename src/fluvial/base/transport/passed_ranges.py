@@ -1,7 +1,7 @@
 """The bad ranges that an operator has passed: their invalid records become dead letters, however many they are.
 
 They are entries in the list of erased records, the only control topic that workers, sinks and copiers may all read.
-An entry without a topic id applies to no record there, so earlier releases ignore it.
+An entry without a topic id applies to no record there.
 """
 
 import logging

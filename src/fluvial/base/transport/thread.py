@@ -23,7 +23,6 @@ from fluvial.base.transport.admin import correct_committed_offsets
 from fluvial.base.transport.fetch import enable_batches
 from fluvial.base.transport.fetch_codec import EncodedFetch, raise_limits
 from fluvial.base.transport.fetch_pace import BACKLOG_WAIT_MS, IDLE_WAIT_MS, FetchPace
-from fluvial.base.transport.group_members import INDEXES_BUCKETS, MARK_FORMAT_TRAILER
 from fluvial.base.transport.metadata_requests import correct_metadata_requests
 from fluvial.errors import TransportError
 
@@ -53,7 +52,7 @@ class StickyAssignor:
 
     def metadata(self, topics: Iterable[str]) -> Subscription:
         """Return this member's topics and current partitions, for the leader."""
-        return Subscription(0, list(topics), self._assigned + INDEXES_BUCKETS + MARK_FORMAT_TRAILER)
+        return Subscription(0, list(topics), self._assigned)
 
     def on_assignment(self, assignment: Assignment) -> None:
         """Remember this member's partitions."""

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from fluvial.base.formats.versions import KEY_FILE
+from fluvial.base.upgrade.key_files import upgrade_keys
 from fluvial.errors import FluvialError
 
 KEY_FORMAT = re.compile(r"flv_([0-9a-f]{8})_([A-Za-z0-9_-]{43})")
@@ -35,9 +36,6 @@ TABLE_PREFIX = "table:"
 
 # Begins the `raw_name` of a table.
 RAW_PREFIX = "raw:"
-
-_PERMISSIONS_OF_VERSION_1 = {"all": ALL_VIEWS, "raw:all": ALL_TABLES, "pipeline": STATUS_PERMISSION}
-_VOID_PREFIX = "void:"
 
 
 def raw_name(table: str) -> str:
@@ -218,7 +216,7 @@ class KeyFile:
         with open(os.open(new, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600), "w") as file:
             with suppress(OSError):  # root may create keys for a gateway of another user
                 os.fchown(file.fileno(), self._path.stat().st_uid, self._path.stat().st_gid)
-            json.dump({"version": KEY_FILE.newest, "keys": list(map(asdict, keys.values()))}, file, indent=1)
+            json.dump(KEY_FILE.add_version({"keys": list(map(asdict, keys.values()))}), file, indent=1)
             file.flush()
             os.fsync(file.fileno())
         new.replace(self._path)
@@ -244,26 +242,14 @@ def _parsed(path: Path) -> dict[str, StoredKey]:
         for key in data["keys"]:
             KEY_FILE.require_known_fields(dict(key), field_names, str(path))
         keys = [
-            StoredKey(**{**k, "topics": tuple(k["topics"]), "tables": tuple(k.get("tables", ()))}) for k in data["keys"]
+            StoredKey(**key | {"topics": tuple(key["topics"]), "tables": tuple(key.get("tables", ()))})
+            for key in upgrade_keys(data)
         ]
-        if int(data.get("version", 1)) == 1:
-            keys = [replace(key, tables=tuple(map(_convert_permission, key.tables))) for key in keys]
     except OSError as e:
         raise ApiKeyError(f"cannot read {path}: {e}", hint="run this as the owner of the file") from None
     except (ValueError, KeyError, TypeError) as e:
         raise ApiKeyError(f"{path} is not a valid key file: {e}", hint="restore or delete it") from None
     return {k.id: k for k in keys}
-
-
-def _convert_permission(permission: str) -> str:
-    """Return the present name of a permission in a file of version 1. It never allows more than it did there."""
-    lower_case = permission.lower()
-    if lower_case.startswith(RAW_PREFIX):
-        return _PERMISSIONS_OF_VERSION_1.get(lower_case, name_permission(lower_case))
-    if permission in _PERMISSIONS_OF_VERSION_1.values() or lower_case.startswith(TABLE_PREFIX):
-        # This name allowed nothing. It stays in the list, because a key without any permission may publish anything.
-        return _VOID_PREFIX + permission
-    return _PERMISSIONS_OF_VERSION_1.get(permission, permission)
 
 
 def generate_key() -> str:

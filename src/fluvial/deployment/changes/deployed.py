@@ -14,7 +14,6 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.log.bounds import Log, read_logs
-from fluvial.stream_apps.upgrade.owners import add_owners
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, name_shared_shuffle, read_shuffle_starts
 from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX, drop_moved_components, list_needed_seeds
@@ -72,7 +71,7 @@ class Deployed:
         """The states that workers would continue, by view or table, whether declared or not."""
         states: dict[str, list[StoredOperator]] = {}
         for place, manifest in self.manifests.items():
-            for component in add_owners(manifest.values["components"]).values():
+            for component in manifest.values["components"].values():
                 state = _describe_component(place, component)
                 is_former = component["owner"].startswith(FORMER_PREFIX)
                 if not is_former and state.raised_by == self.deployment.raised_by(component["owner"]):

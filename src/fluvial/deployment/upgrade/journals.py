@@ -33,4 +33,4 @@ def end_former_records(records: Sequence[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _is_half_restored(rebuild: Mapping[str, Any]) -> bool:
-    return rebuild.get("snapshot", "present") != "present" and rebuild["status"] in ("paused", "archive")
+    return rebuild.get("snapshot", "") not in ("", "present") and rebuild["status"] in ("paused", "archive")

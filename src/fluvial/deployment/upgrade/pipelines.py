@@ -10,7 +10,6 @@ from fluvial.errors import CheckpointError, ProvisioningError, TransportError, U
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.plan.upgrade.conversion_record import read_conversion
-from fluvial.stream_apps.upgrade.owners import add_owners
 
 RULE_PREFIX = "alert:"
 COPY_PREFIX = "rekey:"
@@ -48,7 +47,7 @@ def read_pipeline_states(settings: Settings, deployment: DeploymentRecord) -> li
         if stored.place.is_seed or not (manifests := stored.complete()):
             continue
         values = manifests[0].manifest.values
-        components = add_owners(values.get("components", {}))
+        components = values.get("components", {})
         names = {name for name, component in components.items() if _is_of_pipeline(name, component["owner"], values)}
         # A resize has moved the tables and views out of an older checkpoint.
         has_neighbours = names != components.keys() and values.get("division", 0) >= deployment.division.number

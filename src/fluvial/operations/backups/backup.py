@@ -17,10 +17,10 @@ from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.snapshots.kept_erasures import ErasureChain, KeptErasureFolder, KeptErasureTopic
 from fluvial.deployment.snapshots.model import Snapshot, SnapshotSummary, TablePartitionId
 from fluvial.deployment.snapshots.records import LastBackup, record_backup
+from fluvial.deployment.upgrade.backups import end_legacy_backup
 from fluvial.errors import LostFileError, StorageError
 from fluvial.operations.backups.checking import FileChecker
 from fluvial.operations.backups.lineage import (
-    SINGLE_COPY_SOURCE_FILE,
     SOURCE_FILE,
     continues,
     is_backup,
@@ -332,9 +332,8 @@ class Backup:
         write = target.overwrite if is_empty else target.put
         write(f"{target.root}/{SOURCE_FILE}", self._storage.root.encode())
         write_lineage(target, lineage)
-        if target.get(single_copy_path := f"{target.root}/{SINGLE_COPY_SOURCE_FILE}") is not None:
-            with self._noting_refusal():
-                target.delete(single_copy_path)
+        with self._noting_refusal():
+            end_legacy_backup(target)
         target.mark()
 
     def _record(self, summary: SnapshotSummary) -> None:

@@ -11,14 +11,13 @@ from dataclasses import asdict, dataclass
 from itertools import pairwise
 
 from fluvial.deployment.snapshots.folder import SnapshotFolder
+from fluvial.deployment.upgrade.backups import read_legacy_source
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 
 log = logging.getLogger(__name__)
 
-# Each has the folder of the first deployment that a backup is of. A program that keeps a single copy would delete the files of
-# older snapshots, but refuses a backup without the second.
+# This file has the folder of the first deployment that a backup is of.
 SOURCE_FILE = "_snapshots-of"
-SINGLE_COPY_SOURCE_FILE = "_backup-of"
 # Each of its files has a whole lineage, and is named after its length. None is replaced, because a store may refuse that.
 _FOLDER = "_lineage"
 
@@ -51,7 +50,7 @@ def is_backup(storage: FileStorage) -> bool:
 
 
 def _read_source(storage: FileStorage) -> str:
-    content = storage.get(f"{storage.root}/{SOURCE_FILE}") or storage.get(f"{storage.root}/{SINGLE_COPY_SOURCE_FILE}")
+    content = storage.get(f"{storage.root}/{SOURCE_FILE}") or read_legacy_source(storage)
     return (content or b"").decode(errors="replace")
 
 

@@ -16,7 +16,8 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from fluvial.errors import ClusterError
+from fluvial.base.formats.versions import CLUSTER_STATE
+from fluvial.errors import ClusterError, UnknownFormatError
 from fluvial.operations.cluster.security import HOST, write_private
 from fluvial.operations.cluster.servers.cassandra import NODE_HOSTS, CassandraVersion
 from fluvial.operations.cluster.servers.registry import API_PATH
@@ -25,8 +26,6 @@ from fluvial.processes import ProcessId, describe_listener, is_free
 from fluvial.settings.cluster_identity import read_own_processes
 
 SIZES = {"brokers": (0, 1, 3), "nodes": (0, 1, 3, 4)}
-
-FORMAT_VERSION = 1
 
 
 @dataclass(frozen=True)
@@ -118,18 +117,21 @@ def read_state(path: Path) -> ClusterState | None:
     """Return the stored state, None if there is no file.
 
     Raises:
-        ClusterError: the file is damaged, or was written by another version of fluvial.
+        ClusterError: the file is damaged, or was written by a newer release.
     """
     try:
-        data = json.loads(path.read_text())
+        data = CLUSTER_STATE.parse(path.read_text(), str(path))
     except FileNotFoundError:
         return None
+    except UnknownFormatError as e:
+        raise ClusterError(
+            e.message, hint="use that release, or delete the cluster with `fluvial up --fresh`"
+        ) from None
     except ValueError as e:
         raise ClusterError(f"{path} is damaged: {e}", hint="delete the cluster with `fluvial up --fresh`") from None
-    if not isinstance(data, dict) or data.get("version") != FORMAT_VERSION:
+    if not isinstance(data, dict) or "servers" not in data:
         raise ClusterError(
-            f"{path} was written by another version of fluvial",
-            hint="use that version, or delete the cluster with `fluvial up --fresh`",
+            f"{path} is damaged: it names no servers", hint="delete the cluster with `fluvial up --fresh`"
         )
     processes = read_own_processes(data, path)
     servers = {name: ServerState(server["ports"], processes.get(name)) for name, server in data["servers"].items()}
@@ -146,7 +148,7 @@ def write_state(path: Path, state: ClusterState) -> None:
     """Replace the file atomically. With passwords, only its owner can read it."""
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_name(path.name + ".partial")
-    text = json.dumps({"version": FORMAT_VERSION, "path": str(path.resolve()), **asdict(state)}, indent=2) + "\n"
+    text = json.dumps(CLUSTER_STATE.add_version({"path": str(path.resolve()), **asdict(state)}), indent=2) + "\n"
     if state.spec.secure:
         write_private(path, text.encode())
         return

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import pyarrow as pa
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
-from fluvial.base.transport.admin import KafkaAdmin, partition_counts
+from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.erased import AnnouncedDeletion, DeletionPlace, announce_deletions
 from fluvial.base.transport.publisher import ProducerRecord, open_publisher
 from fluvial.deployment.provision.lease import hold_command_lease
@@ -27,7 +27,7 @@ from fluvial.stream_apps.plan.applied_loading import adopt_applied
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader, TablePartition
-from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT, LASTING_HEADER, DeletionMark
+from fluvial.stream_apps.views.messages.deletion_marks import LASTING_HEADER, DeletionMark
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.history import TableHistory
@@ -38,8 +38,6 @@ from fluvial.stream_apps.worker.shared_state import SOURCE_HISTORY
 # Takes all partitions of a table and what they lack. Returns the `ID` and `POSITION` of distinct events.
 SelectEvents = Callable[[list[StoredTable], TableLacks], pa.Table]
 
-# So long does a statement wait for the workers to say which release they are.
-REBALANCE_SECONDS = 60
 _REPEAT_HINT = "some events may have been deleted; repeat the statement before you send corrected ones"
 
 
@@ -98,7 +96,6 @@ class EventDeletion:
             plan = self._catalog.plans()[self._table.task_topic]
             marks = [mark.as_record(plan, partition) for partition, mark in events.list_marks()]
             lasting_marks = [mark.as_record(plan, 0, LASTING_HEADER) for mark in events.list_lasting_marks()]
-            self._require_readers_of_deletions()
             deletion = self._announce(len(selected), lasting_marks, partitions)
             try:
                 asyncio.run(self._publish(self._table.task_topic, marks))
@@ -112,27 +109,10 @@ class EventDeletion:
             warnings += (f"{missed:,} of the selected events have expired meanwhile",)
         return DeletionResult(rows, warnings)
 
-    def _require_readers_of_deletions(self) -> None:
-        """Check that all workers know deletion marks. Any other would pass over them."""
-        admin = KafkaAdmin.connect(self._settings.kafka)
-        deadline = self._settings.clients.clock() + REBALANCE_SECONDS
-        group = admin.describe_group(self._settings.worker.group)
-        while None in group.mark_formats.values() and self._settings.clients.clock() < deadline:
-            self._settings.clients.sleep(1)
-            group = admin.describe_group(self._settings.worker.group)
-        for member, mark_format in group.mark_formats.items():
-            if mark_format is None:
-                raise DeletionError("the workers are rebalancing, so nothing was deleted", hint="repeat the statement")
-            if mark_format < int(DELETION_FORMAT):
-                raise DeletionError(
-                    f"the worker on {group.members[member]} is of a release that cannot delete events",
-                    hint="upgrade all workers, and repeat the statement; nothing was deleted",
-                )
-
     def _announce(
         self, events: int, lasting_marks: Sequence[ProducerRecord], partitions: Sequence[TablePartition]
     ) -> AnnouncedDeletion:
-        """Let an undo and a restore find the statement. From now on, no worker starts that knows no deletions."""
+        """Let an undo and a restore find the statement."""
         deletion = AnnouncedDeletion(self.statement, self._table.name, events, self._settings.clients.now_ms())
         try:
             announce_deletions(self._settings.kafka, self._table.topic, deletion)

@@ -41,7 +41,7 @@ from fluvial.base.query.zones import load_zone
 from fluvial.errors import FluvialError
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.capacity import ThreadShare
-from fluvial.serving.api.formats import MEDIA_TYPES, Format, join_texts, json_columns
+from fluvial.serving.api.formats import MEDIA_TYPES, Format, Numbers, join_texts, json_columns, print_numbers
 from fluvial.serving.api.live_rows import name_cells
 from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
 from fluvial.serving.api.problems import ApiError
@@ -50,7 +50,7 @@ from fluvial.serving.api.reader import ApiReader
 GZIP_LEVEL = 1
 MIN_GZIP_BYTES = 1_000
 
-_GZIP_FORMAT = 31
+_GZIP_WINDOW_BITS = 31
 _CACHED_HEADS = 1_000
 # Smaller chunks are not worth a switch to a thread.
 CHUNK_BYTES = 64 << 10
@@ -71,17 +71,28 @@ class PlannedQuery:
     consistency: str | None
     fill: Fill | None = None
     zone: str | None = None
+    numbers: Numbers = "native"
 
     @property
     def schema(self) -> pa.Schema:
         """The Arrow schema of the response."""
         kinds = self.table.arrow_types
         schema = pa.schema([(name, kinds[name]) for name in self.columns])
-        return schema if self.zone is None else in_zone(schema.empty_table(), self.zone).schema
+        if self.is_plain:
+            return schema
+        return self._convert(pa.RecordBatch.from_pylist([], schema)).schema
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the response has the values as they are read."""
+        return self.zone is None and self.numbers == "native"
 
     def rows_of(self, page: Page) -> pa.RecordBatch:
         """Return the rows of a page as the response has them."""
-        return in_zone(page.batch.select(list(self.columns)), self.zone)
+        return self._convert(page.batch.select(list(self.columns)))
+
+    def _convert(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        return in_zone(print_numbers(batch) if self.numbers == "text" else batch, self.zone)
 
     def key_texts(self, number: int) -> tuple[str, ...]:
         """The parts of a key, as text."""
@@ -149,7 +160,9 @@ def plan_on_table(
         raise ApiError(kind, e.message[:300], hint=e.hint) from None
     for key in query.keys:
         access.check_series(key)
-    return PlannedQuery(table, query, columns, request.canonical, request.consistency, fill, request.zone)
+    return PlannedQuery(
+        table, query, columns, request.canonical, request.consistency, fill, request.zone, request.numbers
+    )
 
 
 def _filled(table: QueryTable, request: RowsRequest) -> tuple[QueryTable, Fill | None]:
@@ -431,7 +444,8 @@ def _columns(planned: PlannedQuery, found: list[Page], cursor: str | None) -> st
     texts: dict[int, list[list[str]]] = {number: [[] for _ in shown] for number in range(first, end)}
     for page in found:
         edges = [0, *(end for _, end in page.runs)]
-        columns = [json_columns(page.batch.column(name), edges) for name in shown]
+        batch = print_numbers(page.batch) if planned.numbers == "text" else page.batch
+        columns = [json_columns(batch.column(name), edges) for name in shown]
         for (number, _), *values in zip(page.runs, *columns, strict=True):
             for held, text in zip(texts[number], values, strict=True):
                 held.append(text)
@@ -514,7 +528,7 @@ class StreamedResponse(StreamingResponse):
 
 def gzip_chunks(chunks: Iterator[bytes]) -> Iterator[bytes]:
     """Yield chunks, compressed as one gzip member."""
-    packer = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, _GZIP_FORMAT)
+    packer = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, _GZIP_WINDOW_BITS)
     for chunk in chunks:
         packed = packer.compress(chunk) + packer.flush(zlib.Z_SYNC_FLUSH)
         if packed:

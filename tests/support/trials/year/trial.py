@@ -220,19 +220,24 @@ class YearTrial(LongTrial):
         """Follow docs/upgrading.md."""
         self._site.program = [FLUVIAL]
         commands = SimpleNamespace(run=partial(self._run, send_traffic=self._devices.send_traffic))
-        follow_upgrade_steps(
-            commands, partial(self._site.send_during, self._replace_services, self._devices.send_traffic)
-        )
+        send_during = self._site.send_during
+        with self._troubles.absent_server.ongoing():
+            follow_upgrade_steps(
+                commands,
+                start_services=partial(send_during, self._start_new_services, self._devices.send_traffic),
+                stop_services=partial(send_during, self._stop_old_services, self._devices.send_traffic),
+            )
         assert read_deployment(self.settings).rebuilds == {}
 
-    def _replace_services(self) -> None:
-        with self._troubles.absent_server.ongoing():
-            for name in (*self.SERVICES, "api"):
-                self.processes.stop(name)
-            self.processes.peak_mb.clear()  # the ceilings are those of this version
-            for name in (*self.SERVICES, "api"):
-                self._start_service(name)
-            self._wait_for_services()
+    def _stop_old_services(self) -> None:
+        for name in (*self.SERVICES, "api"):
+            self.processes.stop(name)
+        self.processes.peak_mb.clear()  # the ceilings are those of this version
+
+    def _start_new_services(self) -> None:
+        for name in (*self.SERVICES, "api"):
+            self._start_service(name)
+        self._wait_for_services()
 
     # --- the steps
 

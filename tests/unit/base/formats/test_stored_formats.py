@@ -54,6 +54,7 @@ from fluvial.stream_apps.views.saved.folder import ViewFolder
 from fluvial.stream_apps.views.storage.file_format import decompress_rows
 from fluvial.stream_apps.worker.validation import decode_and_validate
 from support.checkpoint_owners import Bucket
+from support.newer_formats import encode_newer_manifest
 from support.stages import Stages
 
 ROOT = Path(__file__).parents[4]
@@ -104,6 +105,11 @@ def write_parquet(metadata):
     return sink.getvalue()
 
 
+def open_archive_file():
+    content = write_parquet({archive_reader._PREFIX + "format": "99"})
+    archive_reader.open_file(Mock(local=pa.BufferReader(content)), "orders", 0)
+
+
 def make_session(**fields):
     """Return a session that answers each query with the same row."""
     row = Mock(**fields)
@@ -126,7 +132,7 @@ def read_newer_declarations():
 
 
 READERS = [
-    ("checkpoint", lambda: read_manifest({"format": 99}, {})),
+    ("checkpoint", lambda: decode_manifest(encode_newer_manifest())),
     ("checkpoint", lambda: read_manifest({}, {"view": {"sums": StoredArray("<f2", (0,), False, ())}})),
     (
         "storage registration",
@@ -141,6 +147,8 @@ READERS = [
     ("dead letter mark", lambda: parse_resolution(NEWER)),
     ("feed cursor", lambda: _decode_cursor(NEWER)),
     ("key fingerprints", lambda: key_fingerprints._open_topic(KafkaSettings()).decode(NEWER)),
+    ("copier position", lambda: positions._parse(NEWER, "positions")),
+    ("archive file", open_archive_file),
     ("mark", process_mark),
     ("pack", receive_pack),
     ("shuffle message", lambda: decode_message(bytes(32), Sender(1))),
@@ -163,6 +171,7 @@ FILE_WRITERS = [
     ("key file", b'{"version": 1, "keys": [{"networks": []}]}', lambda path: KeyFile(path).revoke("pump")),
     ("MQTT state", NEWER, lambda path: SubscriptionFile(path).update(["a/#"])),
     ("MQTT state", NEWER, BirthFile),
+    ("cluster state", NEWER, cluster_state.read_state),
 ]
 
 
@@ -176,7 +185,9 @@ def test_reader_stops_at_a_newer_format(name, read):
 def test_file_of_a_newer_format_is_not_rewritten(name, content, update, tmp_path):
     path = tmp_path / "file.json"
     path.write_bytes(content)
-    with pytest.raises(UnknownFormatError, match=f"file.json: the {name} was written by a newer release"):
+    with pytest.raises(
+        (UnknownFormatError, cluster_state.ClusterError), match=f"file.json: the {name} was written by a newer release"
+    ):
         update(path)
     assert path.read_bytes() == content
 
@@ -194,17 +205,6 @@ def test_all_formats_are_tried():
     assert {name for name, *_ in READERS + FILE_WRITERS} == FORMATS.keys()
 
 
-def test_newer_archive_file_is_not_called_damaged():
-    content = write_parquet({archive_reader._PREFIX + "format": "99"})
-    with pytest.raises(FluvialError, match=r"has format 99.*upgrade fluvial"):
-        archive_reader.open_file(Mock(local=pa.BufferReader(content)), "orders", 0)
-
-
-def test_newer_copier_position_is_refused():
-    with pytest.raises(FluvialError, match="has version 99"):
-        positions._parse(NEWER, "positions")
-
-
 def test_newer_client_buffer_is_refused(tmp_path):
     with closing(sqlite3.connect(tmp_path / "buffer")) as database:
         database.execute("PRAGMA user_version = 99")
@@ -215,10 +215,7 @@ def test_newer_client_buffer_is_refused(tmp_path):
 def test_page_has_the_newest_version_of_each_format():
     newest_versions = {name: stored_format.newest for name, stored_format in FORMATS.items()} | {
         "view plan": NEWEST_VERSION,
-        "copier position": positions.VERSION,
-        "archive file": max(map(int, archive_reader.FORMATS.values())),
         "client buffer": outbox.VERSION,
-        "cluster state": cluster_state.FORMAT_VERSION,
     }
     rows = re.findall(r"^\| ([\w ]+) \| (\d+) \|", PAGE.partition("## Commits")[0], re.MULTILINE)
     assert {name: int(version) for name, version in rows} == newest_versions

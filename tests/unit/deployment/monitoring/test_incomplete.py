@@ -1,6 +1,5 @@
 """What checkpoints and rebuilds say about incomplete views, also those of earlier versions."""
 
-import json
 from types import SimpleNamespace
 
 import pytest
@@ -22,13 +21,12 @@ from fluvial.stream_apps.views.tables.history import Period, TableHistory
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY
 
 
-def test_losses_are_stored_where_earlier_versions_ignore_them():
+def test_losses_are_stored():
     deployment = DeploymentRecord(
         0, {"v": ViewRebuild("digest", 1, losses=(AcceptedLoss("lost", "sales", "records"),))}
     )
     value = encode_deployment(deployment)
     assert decode_deployment(value, 0) == deployment
-    assert "losses" not in json.loads(value)["rebuilds"]["v"]
 
 
 def test_a_rebuild_of_version_0_3_is_incomplete_if_it_began_after_the_first_record():

@@ -26,9 +26,7 @@ def write_as_newer_release(kafka, bucket, number_is_in="body"):
     component = {"arrays": {"file": SegmentInMemory(b"n"), "sums": np.arange(3)}, "generation": 0, "next_offset": 5}
     with pytest.MonkeyPatch.context() as patch:
         if number_is_in == "header":
-            patch.setattr(checkpoint_format, "FORMAT", 3)
-        else:
-            component["format"] = NEWER
+            patch.setattr(checkpoint_format, "_HEADER_NUMBER", 3)
         for module in (checkpoint_format, table_lists):
             patch.setattr(module, "CHECKPOINT", replace(CHECKPOINT, newest=NEWER))
         store = Owner(kafka, storage=bucket.open(), component=TABLE).store

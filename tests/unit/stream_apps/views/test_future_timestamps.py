@@ -8,7 +8,6 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.base.transport.format_header import FORMAT_HEADER
-from fluvial.stream_apps.checkpoints.format import find_required_format
 from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, era_of, time_of
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
@@ -124,7 +123,6 @@ def test_clock_that_an_earlier_release_has_moved_ahead_is_set_back(mistake):
     for stage in fleet._stages.values():
         components = stage.state()["components"]
         assert components["v"]["clock_ms"] == time_of(max(fleet.finished))
-        assert find_required_format(components.values()) >= 3
 
 
 def test_clock_of_a_worker_that_was_ahead_is_set_back_at_most_once_an_hour():

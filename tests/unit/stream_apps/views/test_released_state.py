@@ -208,12 +208,5 @@ def test_recordings_have_every_kind_of_unfinished_work():
     }
 
 
-def test_checkpoint_of_a_plan_that_0_4_lacks_has_a_format_that_stops_it():
-    sql = """CREATE TABLE clicks (page VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'page', time = 't');
-    CREATE MATERIALIZED VIEW v AS SELECT page, count(*) AS clicks FROM clicks GROUP BY page"""
-    formats = [stage.state()["components"]["v"]["format"] for stage in ViewWorker(sql).stages.values()]
-    assert min(formats) >= 3
-
-
 def test_thresholds_that_decide_the_output_are_the_released_ones():
     assert {name: pkgutil.resolve_name(f"fluvial.stream_apps.views.{name}") for name in THRESHOLDS} == THRESHOLDS

@@ -1,6 +1,5 @@
 """At the mark of a switchover, the former version of a view stops publishing, and the new one begins."""
 
-import json
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -81,9 +80,8 @@ def test_marks_and_held_rows_mean_nothing_outside_an_edit(view):
     assert released.state() == {}
 
 
-def test_only_a_record_with_a_kept_generation_has_its_format():
+def test_kept_generation_is_stored():
     kept = DeploymentRecord(rebuilds={"sites": HELD})
-    replaced = DeploymentRecord(rebuilds={"sites": replace(HELD, kept_generation=None)})
 
     decoded = decode_deployment(encode_deployment(kept), worker_generation=10)
 
@@ -92,6 +90,3 @@ def test_only_a_record_with_a_kept_generation_has_its_format():
         11,
         500,
     )
-    assert json.loads(encode_deployment(kept))["format"] == 8
-    assert json.loads(encode_deployment(replaced))["format"] == 1
-    assert b"kept_generation" not in encode_deployment(replaced)

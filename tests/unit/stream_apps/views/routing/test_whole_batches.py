@@ -58,12 +58,11 @@ def list_contents(packs, task):
 
 
 def count_whole_batches(packs):
-    """Only packs with a batch have the newer format."""
     counts = []
     for pack in packs:
         fields = fastavro.schemaless_reader(io.BytesIO(pack.value[5:]), PACK_SCHEMA)
         counts.append(np.count_nonzero(np.frombuffer(fields["entries"], ENTRY)["lengths"][:, KEY] == RECORD_BATCH))
-    assert [pack.headers for pack in packs] == [((FORMAT_HEADER, b"2"),) if count else () for count in counts]
+    assert all(pack.headers == ((FORMAT_HEADER, b"2"),) for pack in packs)
     return sum(counts)
 
 

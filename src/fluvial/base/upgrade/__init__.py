@@ -1,0 +1,1 @@
+"""Converts the deployment records and key files of earlier releases while they are read."""
