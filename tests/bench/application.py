@@ -38,13 +38,16 @@ DISK_SAMPLE_SECONDS = 1.0
 STEP_SECONDS = 0.5
 # The check reads views of millions of rows.
 CHECK_LIMITS = {"timeout_seconds": 3_600.0, "memory_mb": 8_192}
+# Returns a function that makes the keys and values of records from the rows of a table.
+PrepareEncoder = Callable[[Settings, Catalog, str], Callable[[pa.Table], Any]]
 
 
 class Application:
     """A deployment, and a Parquet copy of all that was published to it."""
 
-    def __init__(self, deployment: Deployment, folder: Path, source: ApplicationInput, history: History) -> None:
-        self.input = source
+    def __init__(self, deployment: Deployment, folder: Path, setup: "Setup", history: History) -> None:
+        self.input = setup.input
+        self._encoder = setup.encoder
         self.history = history
         self.deployment = deployment
         self.events = 0
@@ -63,7 +66,7 @@ class Application:
         self._send(table, rows)
 
     def _send(self, table: str, rows: pa.Table) -> None:
-        send_rows(self.deployment.settings, self.catalog, table, rows)
+        send_rows(self.deployment.settings, self.catalog, table, rows, self._encoder)
 
     def _keep_copy(self, table: str, rows: pa.Table) -> None:
         pq.write_table(rows, self._name_next_file(table), compression=self.input.compression)
@@ -72,7 +75,7 @@ class Application:
         return self._folder / name_file(table, next(self._file_numbers))
 
     def _prepare_encoder(self, table: str) -> Callable[[pa.Table], Any]:
-        return prepare_encoder(self.deployment.settings, self.catalog, table)
+        return self._encoder(self.deployment.settings, self.catalog, table)
 
     def publish_initial_rows(self) -> None:
         """Publish all that precedes the events, and the first probe."""
@@ -196,9 +199,11 @@ def prepare_encoder(settings: Settings, catalog: Catalog, table: str) -> Callabl
     return lambda rows: encode_table_rows(rows, schema, schema_id)
 
 
-def send_rows(settings: Settings, catalog: Catalog, table: str, rows: pa.Table) -> None:
+def send_rows(
+    settings: Settings, catalog: Catalog, table: str, rows: pa.Table, encoder: PrepareEncoder = prepare_encoder
+) -> None:
     """Publish rows of a table, and wait until Kafka has them."""
-    records = prepare_encoder(settings, catalog, table)(rows)
+    records = encoder(settings, catalog, table)(rows)
 
     async def publish() -> None:
         async with Publisher(settings.kafka) as publisher:
@@ -236,6 +241,7 @@ class Setup:
     partitions: int | None = None
     kafka: Mapping[str, object] = field(default_factory=dict)
     input: ApplicationInput = field(default_factory=BuildingsInput)
+    encoder: PrepareEncoder = prepare_encoder
 
 
 def _name_deployment(setup: Setup) -> str:
@@ -269,7 +275,7 @@ def open_application(bench: Bench, setup: Setup) -> Iterator[Application]:
         ) as deployment:
             compile_kernels(bench, deployment, name)
             history = setup.files.history if setup.files else History(setup.events, int(time.time()))
-            application = Application(deployment, folder, source, history)
+            application = Application(deployment, folder, setup, history)
             if setup.files:
                 application.provide_history(setup.files)
             yield application

@@ -1,17 +1,22 @@
-"""The highest rate of likes that ``social.sql`` sustains after its history, in fluvial and in Flink SQL."""
+"""The highest rate of likes that ``social.sql`` sustains after its history, in fluvial, Flink SQL and Pathway."""
 
 import asyncio
+import json
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from pathlib import Path
 
+import environments
 import flink_sql
 import load
 import nexmark_rows
-from application import Application, open_application
+import pathway_topics
+import processes
+from application import Application, PrepareEncoder, open_application, prepare_encoder
 from application_live import (
     LONGEST_DELAY,
     Counters,
@@ -25,7 +30,7 @@ from application_workloads import open_workload
 from bench import Bench, Result
 from processes import MeasuredFailedError, Service
 from rate_search import list_falling_rates, search_rate
-from topic_counters import TopicCounter, follow_topic
+from topic_counters import DecodeRow, TopicCounter, follow_topic, prepare_avro_decoder
 
 from fluvial.stream_apps.plan.views.results import view_schema
 
@@ -39,6 +44,7 @@ QUIET_SECONDS = 10
 BACKLOG_PATIENCE_SECONDS = 3_600
 # With the usual 2 s, Flink's buffers alone would take most of the allowed delay.
 FLINK_SETTINGS = {"table.exec.mini-batch.allow-latency": "1 s"}
+PATHWAY_SETTINGS = {"PATHWAY_THREADS": "2"}
 MEDIAN = "median delay of the slowest view, ms"
 P99 = "99th percentile of the slowest view, ms"
 
@@ -141,13 +147,13 @@ def start_into_kafka(bench: Bench) -> Iterator[LiveSystem]:
         deployment = application.deployment
         catalog = application.catalog
         topics = {view.name: view.result_topic for view in catalog.views}
-        schemas = {view.name: view_schema(view.layout) for view in catalog.views}
+        decoders = {view.name: prepare_avro_decoder(view_schema(view.layout)) for view in catalog.views}
 
         def check_rows() -> int:
             read_digests = partial(nexmark_rows.read_view_digests, deployment.settings)
             return check_topics(catalog, read_digests, application.compute_expected())
 
-        with _follow_probes(application, topics, schemas) as counters, deployment.start("worker") as service:
+        with _follow_probes(application, topics, decoders) as counters, deployment.start("worker") as service:
             yield LiveSystem(application, service, counters, list(topics.values()), check_rows)
 
 
@@ -165,7 +171,9 @@ def start_flink(bench: Bench) -> Iterator[LiveSystem]:
         catalog = application.catalog
         prefix = settings.kafka.topic("flink.")
         topics = {view.name: prefix + view.name for view in catalog.views}
-        schemas = {view.name: flink_sql.derive_result_schema(view.columns) for view in catalog.views}
+        decoders = {
+            view.name: prepare_avro_decoder(flink_sql.derive_result_schema(view.columns)) for view in catalog.views
+        }
 
         def check_rows() -> int:
             read_digests = partial(flink_sql.read_digests, settings, prefix)
@@ -173,14 +181,41 @@ def start_flink(bench: Bench) -> Iterator[LiveSystem]:
 
         service = flink.serve_job(flink_sql.prepare_job(settings, catalog.views, workload.flink_queries, prefix, None))
         _wait_until_quiet(application, service, list(topics.values()))
-        with _follow_probes(application, topics, schemas) as counters:
+        with _follow_probes(application, topics, decoders) as counters:
             yield LiveSystem(application, service, counters, list(topics.values()), check_rows)
 
 
 @contextmanager
-def _open_feed(bench: Bench, partitions: int | None = None) -> Iterator[Application]:
+def start_pathway(bench: Bench) -> Iterator[LiveSystem]:
+    """Run one program with all views but the top N."""
+    python = environments.python("pathway", bench.echo)
+    with _open_feed(bench, encoder=pathway_topics.prepare_json_encoder) as application:
+        kafka = application.deployment.settings.kafka
+        prefix = kafka.topic("pathway.")
+        topics = {view.name: prefix + view.name for view in application.catalog.views if view.name != "top_posts"}
+        for topic in topics.values():
+            load.create_topic(kafka, topic, pathway_topics.RESULT_PARTITIONS)
+
+        def check_rows() -> int:
+            expected = application.compute_expected()
+            return sum(
+                pathway_topics.check_result_topic(kafka, topic, expected[view]) for view, topic in topics.items()
+            )
+
+        script = Path(__file__).with_name("measured_pathway_social.py")
+        command = [str(python), str(script), kafka.brokers, kafka.id("pathway"), kafka.topic_prefix, prefix]
+        with processes.serve(command, bench.log("pathway"), os.environ | PATHWAY_SETTINGS) as service:
+            _wait_until_quiet(application, service, list(topics.values()))
+            with _follow_probes(application, topics, dict.fromkeys(topics, json.loads)) as counters:
+                yield LiveSystem(application, service, counters, list(topics.values()), check_rows)
+
+
+@contextmanager
+def _open_feed(
+    bench: Bench, partitions: int | None = None, encoder: PrepareEncoder = prepare_encoder
+) -> Iterator[Application]:
     """Traffic changes its topics, so they are not kept."""
-    setup = replace(open_workload(APPLICATION, bench).setup, is_kept=False, partitions=partitions)
+    setup = replace(open_workload(APPLICATION, bench).setup, is_kept=False, partitions=partitions, encoder=encoder)
     with open_application(bench, setup) as application:
         application.publish_initial_rows()
         yield application
@@ -188,12 +223,12 @@ def _open_feed(bench: Bench, partitions: int | None = None) -> Iterator[Applicat
 
 @contextmanager
 def _follow_probes(
-    application: Application, topics: Mapping[str, str], schemas: Mapping[str, Mapping[str, Any]]
+    application: Application, topics: Mapping[str, str], decoders: Mapping[str, DecodeRow]
 ) -> Iterator[Counters]:
-    """``topics`` and ``schemas`` are those of each view's results."""
+    """``topics`` and ``decoders`` are those of each view's results."""
     with ExitStack() as consumers:
         counters = {}
         for view, column in application.input.counters.items():
             consumer = consumers.enter_context(follow_topic(application.deployment.settings.kafka, topics[view]))
-            counters[view] = TopicCounter(consumer, schemas[view], column).read_count
+            counters[view] = TopicCounter(consumer, decoders[view], column).read_count
         yield counters

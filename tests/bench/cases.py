@@ -279,6 +279,7 @@ HEADLINE: Mapping[str, Case] = {
 RATES: Mapping[str, Case] = {
     "rate-kafka": Case(partial(application_rate.measure_rate, application_rate.start_into_kafka), "rate"),
     "rate-flink": Case(partial(application_rate.measure_rate, application_rate.start_flink), "rate"),
+    "rate-pathway": Case(partial(application_rate.measure_rate, application_rate.start_pathway), "rate"),
     "rate-cassandra": Case(partial(application_rate.measure_rate, application_rate.start_into_cassandra), "rate"),
 }
 DELAYS: Mapping[str, Case] = {

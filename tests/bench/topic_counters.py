@@ -1,7 +1,7 @@
 """Reads from result topics how many probes each view has."""
 
 import io
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Any
 
@@ -18,14 +18,16 @@ from fluvial.settings import KafkaSettings
 FRAME_BYTES = 5
 RECORDS_PER_POLL = 10_000
 PROBE_BYTES = PROBE.encode()
+# Returns the row in a record value, as a mapping.
+DecodeRow = Callable[[bytes], Any]
 
 
 class TopicCounter:
     """Follows the greatest value of a column in the probe's rows. It decodes no other records, to leave the cores alone."""
 
-    def __init__(self, consumer: Consumer, schema: Mapping[str, Any], column: str) -> None:
+    def __init__(self, consumer: Consumer, decode: DecodeRow, column: str) -> None:
         self._consumer = consumer
-        self._schema = fastavro.parse_schema(dict(schema))
+        self._decode = decode
         self._column = column
         self._count = 0
 
@@ -37,9 +39,14 @@ class TopicCounter:
                     raise KafkaException(record.error())
                 value = record.value()
                 if value and PROBE_BYTES in value:
-                    row: Any = fastavro.schemaless_reader(io.BytesIO(value[FRAME_BYTES:]), self._schema, None)
-                    self._count = max(self._count, row[self._column] or 0)
+                    self._count = max(self._count, self._decode(value)[self._column] or 0)
         return self._count
+
+
+def prepare_avro_decoder(schema: Mapping[str, Any]) -> DecodeRow:
+    """Return a function that reads a record value with this schema."""
+    parsed = fastavro.parse_schema(dict(schema))
+    return lambda value: fastavro.schemaless_reader(io.BytesIO(value[FRAME_BYTES:]), parsed, None)
 
 
 @contextmanager
