@@ -55,7 +55,7 @@ class EventField:
     sql_type: SqlType | None = None
     ignores_unknown_members: bool = False
     sql_default: Any = None
-    former_names: tuple[str, ...] = ()
+    old_names: tuple[str, ...] = ()
 
     @property
     def is_boolean(self) -> bool:
@@ -90,10 +90,10 @@ def ignores_unknown_fields(schema: Mapping[str, Any]) -> bool:
     return bool(schema.get(IGNORES_UNKNOWN_FIELDS))
 
 
-def map_former_names(fields: Sequence[EventField]) -> dict[str, str]:
-    """Return the present name for each former one, which senders and files may still use unless another field has it now."""
+def map_old_names(fields: Sequence[EventField]) -> dict[str, str]:
+    """Return the present name for each old name, which senders and files may still use unless another field has it now."""
     names = {field.name for field in fields}
-    return {former: field.name for field in fields for former in field.former_names if former not in names}
+    return {old: field.name for field in fields for old in field.old_names if old not in names}
 
 
 @lru_cache(maxsize=4_096)
@@ -116,8 +116,8 @@ def _field(declared: Mapping[str, Any]) -> EventField:
     nullable = isinstance(avro, list) and "null" in avro
     if SQL_TYPE in declared:
         column = sql_field(name, parse_sql_type(declared[SQL_TYPE]))
-        former_names = tuple(declared.get("aliases", ()))
-        return replace(column, nullable=nullable, sql_default=declared.get(SQL_DEFAULT), former_names=former_names)
+        old_names = tuple(declared.get("aliases", ()))
+        return replace(column, nullable=nullable, sql_default=declared.get(SQL_DEFAULT), old_names=old_names)
     if isinstance(avro, list):
         rest = [b for b in avro if b != "null"]
         avro = rest[0] if len(rest) == 1 else "unsupported"

@@ -29,7 +29,7 @@ def decode_json(text: str, decoder: json.JSONDecoder = _DECODER) -> Any:
 
 
 def load_json(data: bytes, decoder: json.JSONDecoder = _DECODER) -> Any:
-    """Like `decode_json`, for UTF-8, UTF-16 or UTF-32."""
+    """Return the value of JSON in UTF-8, UTF-16 or UTF-32."""
     return decode_json(data.decode(json.detect_encoding(data), "surrogatepass"), decoder)
 
 

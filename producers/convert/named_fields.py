@@ -1,4 +1,4 @@
-"""What a device has reported for one time → a row of a table. Pure.
+"""Makes a row of a table from what a device has reported for one time.
 
 Line protocol, SenML, Sparkplug B and payload mappings have no fixed columns. A table with the columns ``metric`` and ``value``
 takes one reading for each of their fields. Any other table takes one row, whose columns are matched with the fields by name.
@@ -12,7 +12,7 @@ from typing import Any, Self
 from fluvial.base.formats.avro.tables import TableRules
 from fluvial.producers.convert.values import is_quoted_number
 from fluvial.producers.convert.written_values import ReceiptMs, UnparsedEvent, parse_float
-from fluvial.producers.event_topics import EventField, EventIdentity, map_former_names
+from fluvial.producers.event_topics import EventField, EventIdentity, map_old_names
 from fluvial.producers.files.column_names import new_field_name
 
 SENSOR_ID, METRIC, VALUE, UNIT, EVENT_TIME, SEQUENCE = "sensor_id", "metric", "value", "unit", "event_time", "sequence"
@@ -88,7 +88,7 @@ class RowBuilder:
         self._fields = {field.name: field for field in fields}
         self._is_table = table is not None
         self._identity = sorted(self._fields.keys() & {*identity.scope, *identity.choices}) if identity else []
-        self._new_names = map_former_names(fields)
+        self._new_names = map_old_names(fields)
         self._by_lower_case = {name.lower(): name for name in self._fields}
         self._ignores_unknown_fields = any(field.ignores_unknown_members for field in fields)
         self.takes_readings = takes_readings(self._fields)

@@ -8,7 +8,7 @@ from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.unknown_fields import describe_unknown_fields, describe_unknown_table_fields
 from fluvial.producers.convert.written_values import UnparsedEvent
-from fluvial.producers.event_topics import EventField, map_former_names
+from fluvial.producers.event_topics import EventField, map_old_names
 from fluvial.producers.files.rejections import InvalidRows
 
 _TIME_RULES = TimeRules()
@@ -20,7 +20,7 @@ class ObjectReader:
     def __init__(self, fields: Sequence[EventField]) -> None:
         self._fields = fields
         self._names = frozenset(field.name for field in fields)
-        self._new_names = map_former_names(fields)
+        self._new_names = map_old_names(fields)
         self._ignores_unknown_fields = any(field.ignores_unknown_members for field in fields)
         is_table = any(field.sql_type is not None for field in fields)
         self._describe_unknown = describe_unknown_table_fields if is_table else describe_unknown_fields
@@ -46,9 +46,9 @@ class ObjectReader:
             invalid.mark_row(row, event.reason if isinstance(event, UnparsedEvent) else "not a JSON object")
             return {}
         fields = dict(event)
-        for former_name, name in self._new_names.items():
-            if former_name in fields and name not in fields:
-                fields[name] = fields.pop(former_name)
+        for old_name, name in self._new_names.items():
+            if old_name in fields and name not in fields:
+                fields[name] = fields.pop(old_name)
         if not self._ignores_unknown_fields and (unknown_names := fields.keys() - self._names):
             invalid.mark_row(row, self._describe_unknown(unknown_names))
         return fields

@@ -1,4 +1,4 @@
-"""Lists in the payloads of devices whose items have times or names of their own. Pure.
+"""Reads the lists in the payloads of devices whose items have times or names of their own.
 
 A position in such a list means nothing. Readings that a device has stored during an outage belong to their own times, and
 ``[{"id": "t1", "value": 3}]`` says the same as ``{"t1": 3}``.

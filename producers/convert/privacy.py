@@ -154,7 +154,7 @@ def pseudonym_keys(path: Path) -> tuple[PseudonymKey, ...]:
 
 
 def read_key_lines(path: Path) -> tuple[PseudonymKey, ...]:
-    """Like `pseudonym_keys`, but with the keys that are declared lost, whose secret is empty."""
+    """Return all pseudonym keys, including the ones that are declared lost. These have an empty secret."""
     if not path.exists():
         try:
             _create_key_file(path)

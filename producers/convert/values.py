@@ -564,11 +564,6 @@ def is_measure(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSepar
     return hold_numbers(plain_number_texts(texts, nulls, decimal), nulls)
 
 
-def count_numbers(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSeparator | None) -> int:
-    """Return how many texts are numbers with a decimal separator."""
-    return sum(map(is_quoted_number, plain_number_texts(texts, nulls, decimal)))
-
-
 def plain_number_texts(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSeparator | None) -> Sequence[str]:
     """Return the numbers of a column with a decimal point, and `NOT_A_NUMBER` for those with other separators."""
     if not decimal or not texts:

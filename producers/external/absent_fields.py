@@ -28,7 +28,7 @@ class AbsentFields:
     """Checks the records of one topic. Thread-safe.
 
     Attributes:
-        paths: those that every record should have.
+        paths: the paths that every record should have.
         known_names: all steps of the paths that are read.
     """
 

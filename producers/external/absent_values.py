@@ -1,4 +1,4 @@
-"""The options ``aliases`` and ``defaults``, for records from before or after a change of their schema. Pure."""
+"""Applies the options ``aliases`` and ``defaults`` to records from before or after a change of their schema."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -34,10 +34,10 @@ class RecordFormat(Protocol):
 
 @runtime_checkable
 class AliasingFormat(Protocol):
-    """A `RecordFormat` whose schemas can list the former names of a field."""
+    """A `RecordFormat` whose schemas can list the old names of a field."""
 
     def expect_names(self, names: Collection[str]) -> None:
-        """From now on, return a field under its former name if only that is among these."""
+        """From now on, return a field under its old name if only that is among these."""
 
 
 class CompositeValue(dict[str, Any]):

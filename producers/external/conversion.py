@@ -8,10 +8,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 
 from fluvial.base.formats.avro.change_fields import CHANGE_TABLE, CHANGE_TYPES, DOUBT, Doubt
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES, TOMBSTONE
+from fluvial.base.formats.columnar.arrow_columns import spans_to_arrow
 from fluvial.base.formats.columnar.columns import concat_spans, repeat_text, values_of
 from fluvial.base.formats.columnar.keys import as_key_text
 from fluvial.base.formats.columnar.records import (
@@ -30,12 +32,12 @@ from fluvial.base.transport.registry import Registry
 from fluvial.base.transport.truncations import mark_truncations, spread_truncations
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
+from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.external.absent_fields import AbsentFields
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.cells import AliasingFormat, RecordFormat
 from fluvial.producers.external.detected_format import DetectedFormat
 from fluvial.producers.external.documents import DocumentReader
-from fluvial.producers.external.epoch_units import EpochUnits
 from fluvial.producers.external.erased_ids import NO_ERASED_IDS, ErasedIdFilter, EventOrigins, list_ids
 from fluvial.producers.external.fields import VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat
@@ -44,13 +46,47 @@ from fluvial.producers.external.renamed_fields import RenamedFields
 from fluvial.producers.external.tombstones import find_tombstones
 from fluvial.producers.external.upserts import require_followable_items
 from fluvial.producers.external.vanished_fields import BatchFields
+from fluvial.producers.files.column_formats import find_epoch_units, sample_epoch_shapes
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.settings import Settings
-from fluvial.stream_apps.declare.external import Format
+from fluvial.stream_apps.declare.external import External, Format
 from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX, Topic
 from fluvial.stream_apps.plan.graph import Catalog
 
 NOT_KEPT = " (the record is not kept here, because its topic has private fields)"
+
+
+class EpochUnits:
+    """Finds the epoch numbers of a topic whose size shows another unit than their column has. Thread-safe.
+
+    Among milliseconds, 864000000 is either January 1970, or 1997 from a producer that writes seconds. Topics with several
+    producers rely on the second reading, so it applies, and the user is told.
+    """
+
+    def __init__(self, source: External, mapping: FieldMapping, encodings: dict[str, str]) -> None:
+        """The unit of each column is kept in ``encodings``."""
+        self._encodings = encodings
+        is_detected = source.time_unit == "auto" and source.time_format in (None, AUTO)
+        paths = [source.fields.get(field.name, field.name) for field in mapping.fields if field.kind == "time"]
+        self._positions = {path: mapping.paths.index(path) for path in paths if is_detected and path in mapping.paths}
+
+    def find_others(self, documents: Documents, is_checked: Mask) -> dict[str, Mask]:
+        """Return the paths at which some of the checked documents have another unit, each with these documents."""
+        others = {}
+        for path, position in self._positions.items():
+            texts = spans_to_arrow(documents.cells.scalars(position).take(is_checked), pa.large_binary())
+            shown_units = find_epoch_units(texts.take(sample_epoch_shapes(texts)))
+            entry = f"$unit {path}"
+            if shown_units.keys() <= {self._encodings.get(entry)}:
+                continue
+            units = find_epoch_units(texts)
+            counts = {unit: int(has_unit.sum()) for unit, has_unit in units.items()}
+            column_unit = self._encodings.setdefault(entry, max(reversed(counts), key=counts.__getitem__))
+            units.pop(column_unit, None)
+            if units:
+                others[path] = np.zeros_like(is_checked)
+                others[path][is_checked] = np.logical_or.reduce(list(units.values()))
+        return others
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +152,7 @@ class Converter:
         *,
         erased: ErasedIdFilter = NO_ERASED_IDS,
     ) -> None:
-        """``schema`` and ``schema_id`` are those of the events."""
+        """``schema`` is the Avro schema of the resulting events, and ``schema_id`` is its id in the registry."""
         assert topic.source is not None
         self.topic, self.source = topic, topic.source
         self.unread = privacy.dropped

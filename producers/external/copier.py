@@ -93,7 +93,7 @@ class Copier:
     """Copies one topic while it is the active one of that topic's copiers.
 
     Attributes:
-        progress: that of the copy; None while it stands by, reconnects or is paused.
+        progress: how far the copy has come, or None while the copier stands by, reconnects or is paused.
         limit: pauses the copy at a bad range.
     """
 

@@ -1,4 +1,4 @@
-"""Debezium's change events, as documents of a changing table: the row, and where the change is in the database's log. Pure."""
+"""Reads Debezium's change events as documents of a changing table, each with its row and its position in the log."""
 
 import zlib
 from typing import Any

@@ -1,6 +1,7 @@
 """Decodes the records of an external topic, and makes a document for each event that they have."""
 
-from collections.abc import Iterator
+import json
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -18,8 +19,7 @@ from fluvial.producers.external.fields import INVALID_FIELD, MEASURE_PATHS, VALI
 from fluvial.producers.external.json_format import JsonFormat, JsonScanner
 from fluvial.producers.external.json_schemas import is_envelope, without_envelope
 from fluvial.producers.external.logical_types import decode_paths
-from fluvial.producers.external.renames import find_renames
-from fluvial.producers.external.row_images import Document, RowChange
+from fluvial.producers.external.row_images import LAYOUT, Document, RowChange, RowLayout
 from fluvial.producers.external.tombstones import as_key_fields, find_tombstones, place_key, read_keys
 from fluvial.producers.external.upserts import UpsertReader, may_be_special
 from fluvial.producers.files.record_paths import explode
@@ -147,3 +147,38 @@ class DocumentReader:
 def _has_schema(records: RecordColumns, row: int, value: Document | None) -> bool:
     data = records.value.bytes_at(row) or records.key.bytes_at(row) or b""
     return is_envelope(value) or data.startswith((b"\0", b'{"schema":{'))
+
+
+def find_renames(
+    records: RecordColumns, rows: Sequence[int], documents: Sequence[Document], encodings: dict[str, str]
+) -> list[RowError]:
+    """Return an error for each document in which a declared column has a new name. ``rows`` are the rows of their records.
+
+    A renamed column keeps its place, unlike one that was added or dropped. So each row is compared with the first row of its
+    partition, which the copier stores among the encodings. The result depends only on the partition's log, so an audit or a
+    redrive repeats it.
+    """
+    entry = f"$columns {records.partition}"
+    errors = []
+    for row, document in zip(rows, documents, strict=True):
+        layout = document.get(LAYOUT)
+        if not isinstance(layout, RowLayout):
+            continue
+        if entry not in encodings:
+            encodings[entry] = json.dumps([int(records.offset[row]), layout.list_names()])
+        if not layout.absent:
+            continue
+        first_offset, first_names = json.loads(encodings[entry])
+        if records.offset[row] > first_offset and (message := _describe_rename(layout, first_names)):
+            errors.append(RowError(row, VALIDATE, INVALID_FIELD, message))
+    return errors
+
+
+def _describe_rename(layout: RowLayout, first_names: Sequence[str]) -> str | None:
+    for old_name, new_name in zip(first_names, layout.list_names(), strict=False):
+        if old_name in layout.absent and new_name in layout.undeclared and new_name not in first_names:
+            return (
+                f"field {layout.prefix}{old_name} is not in the record, which has {new_name!a} in its place; "
+                "declare aliases if the column was renamed, or defaults if it was dropped"
+            )
+    return None

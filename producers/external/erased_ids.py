@@ -35,7 +35,7 @@ class ErasedIds:
         field: the field with the id.
         path: where the source has it, as in `External.fields`; empty for a constant.
         is_integer: whether the field is one, so that the source may have written 7 as 7.0.
-        salt: that of the hashes.
+        salt: the salt with which the ids are hashed.
         hashes: of the id and its pseudonyms.
         erased_ms: the time of the erasure.
         source_id: the source's topic id at that time; empty if Kafka did not tell.

@@ -1,4 +1,4 @@
-"""Where each field of an event is in an external record, and its conversion to a column. Pure."""
+"""Finds each field of an event in an external record, and converts its values to a column."""
 
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -81,13 +81,13 @@ class FieldMapping:
     """The mapping of one topic.
 
     Attributes:
-        fields: those of its event.
+        fields: the fields of the resulting event.
         table: its rules, if it is a SQL table.
         is_changing: whether that has a primary key.
         has_change_fields: whether it has `CHANGE_TYPES`. Existing copies, which an audit converts again, may lack them.
         needs_decoded: whether a field takes values for which cells have no form, such as objects.
         paths: what it reads from the values of records, in the order of `Cells`.
-        declared_paths: those of them that the declaration names.
+        declared_paths: the paths that the declaration names.
         logical_types: the declared ones, by path.
 
     Raises:

@@ -1,4 +1,4 @@
-"""By which declarations a copy was made. It is stored with the position, so it is never behind the events. Pure."""
+"""Records with which declarations a copy was made. This is stored with the position, so it never lags behind the events."""
 
 import hashlib
 import json
@@ -74,7 +74,7 @@ class CopyHistory:
     """How a copy came about.
 
     Attributes:
-        declarations: those by which it has events.
+        declarations: the declarations with which its events were copied.
         accepted: the digests of those whose events `fluvial apply` was told to keep.
         is_assumed: its first copier recorded no history, so its oldest events may be of another declaration.
         first_offsets: where it began in the source, by partition; 0 for the others.

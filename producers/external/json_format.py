@@ -1,7 +1,6 @@
 """JSON values, plain or in Confluent's framing. A schema only matters for its logical types."""
 
 import json
-import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -10,7 +9,7 @@ import numpy as np
 
 from fluvial.base.formats.avro.decode_kernel import FRAME
 from fluvial.base.formats.columnar.records import RecordColumns, RowError, Spans
-from fluvial.producers.convert.json_scanner import MAX_DEPTH, SCALAR, SCANNED, ScanOutput, build_tree, scan_json
+from fluvial.producers.convert.json_scanner import SCALAR, SCANNED, ScanOutput, build_tree, scan_json
 from fluvial.producers.convert.json_values import decode_json
 from fluvial.producers.convert.written_values import WrittenNumber
 from fluvial.producers.external.cells import DECODE, Cells, cells_of_documents
@@ -25,9 +24,6 @@ from fluvial.producers.external.json_schemas import (
 NOT_JSON = "NotJson"
 # Python's producers write NaN and Infinity, which JSON lacks. They only matter in a field that is read.
 _DECODER = json.JSONDecoder(parse_float=WrittenNumber, parse_constant=WrittenNumber, strict=False)
-# Far below any path, and within the recursion limit of Python's parser.
-_PRUNED_DEPTH = 2 * MAX_DEPTH
-_STRING_OR_BRACKET = re.compile(r'"(?:[^"\\]|\\.)*"?|[\[\]{}]', re.DOTALL)
 
 
 class JsonFormat:
@@ -107,45 +103,11 @@ def _parse_all(values: Spans) -> tuple[list[Any], list[RowError]]:
 def _parse(value: bytes) -> tuple[dict[str, Any] | None, str]:
     """Return an object, or None and the reason. Invalid UTF-8 only matters in a field that is read."""
     try:
-        document = _parse_text(value.decode("utf-8-sig", "surrogateescape"))
+        document = decode_json(value.decode("utf-8-sig", "surrogateescape"), _DECODER)
     except json.JSONDecodeError as e:
         return None, f"not JSON: {e.msg.removesuffix(' at')} at character {e.pos + 1}"
-    return (document, "") if isinstance(document, dict) else (None, "JSON, but not an object")
-
-
-def _parse_text(text: str) -> Any:
-    try:
-        return decode_json(text, _DECODER)
-    except json.JSONDecodeError:
-        raise
-    except RecursionError, ValueError:
-        # Python limits the nesting, and the digits of an integer. The value beyond them may never be read.
-        decoder = json.JSONDecoder(
-            parse_int=_parse_integer, parse_float=WrittenNumber, parse_constant=WrittenNumber, strict=False
-        )
-        return decoder.decode(_prune_deep_values(text))
-
-
-def _parse_integer(digits: str) -> int | WrittenNumber:
-    try:
-        return int(digits)
+    except RecursionError:
+        return None, "not JSON: nested too deeply"
     except ValueError:
-        return WrittenNumber(digits)
-
-
-def _prune_deep_values(text: str) -> str:
-    """Return JSON in which the objects and lists at `_PRUNED_DEPTH` are empty."""
-    parts = []
-    depth = 0
-    start = 0
-    for token in _STRING_OR_BRACKET.finditer(text):
-        if token[0] in ("[", "{"):
-            depth += 1
-            if depth == _PRUNED_DEPTH:
-                parts.append(text[start : token.end()])
-                start = len(text)
-        elif token[0] in ("]", "}"):
-            if depth == _PRUNED_DEPTH:
-                start = token.start()
-            depth -= 1
-    return "".join(parts) + text[start:]
+        return None, "not JSON: an integer has too many digits"
+    return (document, "") if isinstance(document, dict) else (None, "JSON, but not an object")

@@ -1,4 +1,4 @@
-"""Where a change of Debezium is in its database's log, as fields that workers can compare. Pure."""
+"""Turns the position of a Debezium change in its database's log into fields that workers can compare."""
 
 import re
 from collections.abc import Mapping

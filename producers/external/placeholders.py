@@ -1,4 +1,4 @@
-"""What Debezium writes for a value that the database's log lacks. Pure."""
+"""Recognises the placeholder that Debezium writes for a value which the database's log lacks."""
 
 import base64
 import hashlib

@@ -1,4 +1,4 @@
-"""What a copier has done: the time up to which its copy is complete, its metrics, and warnings about its records. Pure."""
+"""Tracks the time up to which a copy is complete, the copier's metrics, and warnings about its records."""
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -37,7 +37,7 @@ class CompiledSchema:
     Attributes:
         files: a ``FileDescriptorProto`` of each, after those that it imports. The last one is the schema itself.
         map_entries: the full names of the types that are entries of maps.
-        undeclared_entries: those of the schema itself that protoc has generated from ``map<…>``.
+        undeclared_entries: the schema's own messages that protoc has generated from ``map<…>``.
     """
 
     files: Sequence[Any]

@@ -1,4 +1,4 @@
-"""Where a copier continues, and when it must not. Pure."""
+"""Decides at which offsets a copier continues, and when it must refuse to."""
 
 import logging
 from collections.abc import Mapping

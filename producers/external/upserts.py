@@ -1,4 +1,4 @@
-"""The records of a changing table in JSON, Avro or Protobuf, with the deletions that they imply. Pure."""
+"""Reads the records of a changing table in JSON, Avro or Protobuf, and adds the deletions that they imply."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -69,8 +69,8 @@ class UpsertReader:
             failed = [path for path in self._conditions if not self._mapping.accepts(path, find_value(item, path))]
             if not all(self._describes_row(path, item, envelope, record_key) for path in failed):
                 continue
-            if envelope and (former_key := self._find_former_key(item, number, envelope)):
-                yield self._read_deletion(item, envelope) | former_key
+            if envelope and (old_key := self._find_old_key(item, number, envelope)):
+                yield self._read_deletion(item, envelope) | old_key
             is_deletion = envelope is not None and envelope.is_deletion
             if (is_deletion or self._is_marked_deleted(item)) and self._lacks_version(item, envelope):
                 no_version = {path: None for path in self._version_paths if path not in self._images.key_paths}
@@ -130,7 +130,7 @@ class UpsertReader:
         is_missing = version is None or str(version) in self._source.nulls
         return is_missing or is_default or bool(_NO_VERSION.fullmatch(cell_text(version)))
 
-    def _find_former_key(self, item: Document, number: int, envelope: Envelope) -> Document:
+    def _find_old_key(self, item: Document, number: int, envelope: Envelope) -> Document:
         """Maxwell and Canal send a new primary key as an update, with the changed columns in ``old``."""
         old = None if envelope.is_flattened else item.get("old")
         if isinstance(old, list):

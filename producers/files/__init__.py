@@ -1,1 +1,1 @@
-"""The import of files: readers of each format, the plan that maps columns to fields, and its execution."""
+"""Imports files: a reader for each format yields chunks of cells, and a plan maps their columns to the fields of events."""

@@ -1,4 +1,4 @@
-"""Avro object container files, read with the schema in their header."""
+"""Reads Avro object container files with the schema in their header."""
 
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""What the header of a file says about the clock of its times: a zone, an offset, or only that it is local."""
+"""Finds out what the header of a file says about the zone of its times, so that a wrong --timezone can be reported."""
 
 import re
 from collections.abc import Sequence

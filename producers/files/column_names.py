@@ -1,4 +1,4 @@
-"""What the name of a column says about its values. Names are only evidence: the values decide."""
+"""Tells from the name of a column what its values may be. A name is only evidence, and the values decide."""
 
 import re
 import unicodedata
@@ -27,15 +27,12 @@ QUANTITY_NAME = _pattern(
     r"temp|humid|feucht|pressure|druck|volt|power|leistung|energ|speed|moisture|battery|温度|湿度"
     r"|(?<![a-z])(hum|rh|co2|voc|pm ?(10|2.?5)|current|flow|rain|wind)(?![a-z])"
 )
-# The best name first: a host has several devices, a room several sensors.
-SENSOR_NAMES = (
+_SENSOR_NAMES = (
     _pattern("sensor|capteur|probe|sonde|fühler|logger|传感器"),
     _pattern(r"devi?c?e?|gerät|appareil|dispositiv|zähl|(?<![a-z])meter(?![a-z])|imei|serial|设备"),
     _pattern("station|estaci|stazione|messstelle|站"),
     _pattern("host|node|entity|mac|eui"),
     _pattern("room|site|location|raum|standort|lieu"),
-    _pattern(r"name|\bid\b|_id$"),
-    _pattern(r"^column \d"),
 )
 
 # These must match all of `words_of`.
@@ -56,8 +53,6 @@ ADDRESS = _pattern(
     r"(.* )?(channel|chan|ch|kanal|canal|port|slot|address|addr|slave|endpoint|instance|phase|axis|circuit|model)"
     r"( (id|name|index|nr\.?|no\.?|num(ber)?))?"
 )
-STATISTIC = _pattern("value|mean|median|avg|average|min|max|std|sum|total|count|first|last|smp|tot")
-HEIGHT = _pattern(r"(.* )?(depth|height|tiefe|höhe)( .*)?")
 COORDINATE = _pattern(r"(.* )?(lat|latitude|lon|long|lng|longitude|elevation|altitude|easting|northing)( ?\(.*\))?")
 ATTRIBUTE = _pattern(
     r"(.* )?(type|kind|status|state|model|version|firmware|quality|qualifier|flags?|notes?|comments?|remarks?|errors?|mode)"
@@ -141,7 +136,7 @@ def has_name(name: str, pattern: re.Pattern[str]) -> bool:
 
 def names_sensor(name: str) -> bool:
     """Whether a name is that of a device or its place, and not just of some id."""
-    described = any(pattern.search(name) for pattern in SENSOR_NAMES[:5]) and not has_name(name, ATTRIBUTE)
+    described = any(pattern.search(name) for pattern in _SENSOR_NAMES) and not has_name(name, ATTRIBUTE)
     return has_name(name, PLACE) or (described and not TIME_NAME.search(name))
 
 

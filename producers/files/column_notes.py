@@ -1,4 +1,4 @@
-"""Notes about the columns of an import: those that are left out or stay empty, and those whose values change."""
+"""Tells the user which columns of an import are left out or stay empty, and which have values that change."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Readings that share sensor, metric and time, and the columns that tell them apart.
+"""Finds readings that share their sensor, metric and time, and the columns that would tell them apart.
 
 With a mapping that omits such a column, two sensors would silently become one. Finding them must not slow down an import, so
 each line only leaves a hash. The files are read again if two hashes are equal.

@@ -1,7 +1,6 @@
-"""CSV files, read in chunks. `split_rows` finds the rows, each with its line number and text; Arrow parses the valid ones."""
+"""Reads CSV files in chunks. `split_rows` finds each row with its line number and text, and Arrow parses the valid ones."""
 
 import re
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 
@@ -13,11 +12,10 @@ import pyarrow.csv as arrow_csv
 from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.values import bytes_of
-from fluvial.producers.files.csv_layout import DELIMITERS, SAMPLE_ROWS, CsvLayout, infer_layout, other_names
+from fluvial.producers.files.csv_layout import ROW_NAMES_HINT, SAMPLE_ROWS, CsvLayout, infer_layout, other_names
 from fluvial.producers.files.csv_rows import UNCLOSED, split_rows, without_padding
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedLine
-from fluvial.producers.files.row_names import ROW_NAMES_HINT, has_spaced_names
 from fluvial.producers.files.source_files import (
     Chunk,
     ImportFileError,
@@ -35,6 +33,8 @@ MAX_LINE_BYTES = 64 << 20
 SAMPLE_BYTES = 1 << 16
 # Also what remains in a file after a power failure, and the end of text files in DOS.
 _PADDING = b" \t\r\n\0\x1a"
+# The group keeps quoted cells as they are.
+_SURPLUS_SPACES = re.compile(rb'(?m)((?<![^ \n"])"[^"\n]*")|^ +| +(?= |\r?$)')
 _NO_BREAK_SPACES = "\u00a0\u202f\ufeff"
 
 
@@ -42,7 +42,7 @@ class CsvFile:
     """A CSV file (RFC 4180, with a header line). `infer_layout` finds what is not specified.
 
     Empty cells are null, quoted empty cells are not. Spaces around names and cells are removed, except inside quotes.
-    Names are found regardless of their case.
+    Names are found regardless of their case. If the delimiter is a space, several spaces count as one.
 
     Raises:
         ImportFileError: the file is empty, its header is not UTF-8, or its layout is ambiguous.
@@ -60,7 +60,7 @@ class CsvFile:
         notes: tuple[str, ...] = (),
         error_texts: Collection[str] = (),
     ) -> None:
-        """``default_delimiter`` is the usual one of the file's suffix; ``header_line`` counts from 1.
+        """``default_delimiter`` is the delimiter that the file's suffix suggests, and ``header_line`` counts from 1.
 
         ``blocks`` returns the text in blocks of a size, if the file itself is not text. ``notes`` are added to the findings.
         For ``error_texts``, see `Chunk`.
@@ -70,21 +70,11 @@ class CsvFile:
         self._blocks = blocks or partial(TextBlockReader, file, encoding=encoding)
         self._notes = notes
         self._error_texts = error_texts
-        beginning = next(iter(self._blocks(SAMPLE_BYTES)), b"") if delimiter in (None, " ") else b""
-        if _is_aligned(beginning):
-            delimiter, self._blocks = " ", partial(_SingleSpaces, self._blocks)
-            self._notes = (*notes, "columns are aligned with spaces")
-        elif has_spaced_names(beginning):
-            delimiter = " "
-            self._notes = (*notes, "cells are separated by spaces")
+        if delimiter == " ":
+            self._blocks = partial(_SingleSpaces, self._blocks)
         self._layout = self._read_layout(default_delimiter, delimiter, header_line)
         self._delimiter = self._layout.delimiter
         self._header = list(self._layout.header)
-
-    @property
-    def name_rows(self) -> Sequence[Sequence[str]]:
-        """The parts of the measures' names row by row, if they are in several rows."""
-        return self._layout.name_rows
 
     def has_units_only_in(self, columns: Iterable[str]) -> bool:
         """Whether lines below the header are taken for units, and fill no other columns than these."""
@@ -130,7 +120,7 @@ class CsvFile:
 
     def last_name(self, column: str) -> str:
         """Return the column's name."""
-        return _unquoted(column)
+        return column.strip(" ")
 
     def unit(self, column: str) -> str:
         """Return the unit below a column's name or in it."""
@@ -154,7 +144,6 @@ class CsvFile:
         line, heading = 1, self._layout.skipped
         stream = iter(blocks)
         rest = next(stream, b"")
-        described, other = False, None
         while True:
             block = next(stream, b"")
             # The line at which a damaged file ends may lack digits.
@@ -171,16 +160,9 @@ class CsvFile:
             if len(self._header) > 1:
                 for i in np.flatnonzero(fields == 1).tolist():
                     filled[i] &= bool(rest[start[i] : end[i]].strip(_PADDING))
-            repeated = self._repeated_headers(rest, start, end)
-            filled[repeated] = False
-            if self._layout.annotated and len(start):
-                notes = data[start] == ord("#")
-                headers = np.flatnonzero(np.concatenate(([described], notes[:-1])) & ~notes)
-                described = bool(notes[-1])
-                filled[notes] = False
-                other = next((i for i in headers.tolist() if i not in repeated), None)
-                filled[other:] &= other is None
-            line_of_other = line + int(at_line[other or 0]) if len(at_line) else line
+            filled[self._repeated_headers(rest, start, end)] = False
+            if self._layout.annotated:
+                filled[data[start] == ord("#")] = False
             start, end, fields, at_line = start[filled], end[filled], fields[filled], at_line[filled]
             if len(start):
                 rows = start, end, fields, at_line + line
@@ -188,11 +170,9 @@ class CsvFile:
             line += lines
             rest = rest[behind:] + block
             too_long = len(rest) > MAX_LINE_BYTES
-            if not block or too_long or other is not None:
+            if not block or too_long:
                 break
         reason = "no line end in the next 64 MB" if too_long else blocks.damage
-        if other is not None:
-            line, reason = line_of_other, "a table with other columns begins here; save it as a file of its own"
         if reason:
             yield truncated_chunk(columns, line, reason, blocks.position)
 
@@ -215,14 +195,11 @@ class CsvFile:
 
     def _places(self, column: str) -> list[int]:
         """Return the positions of a column: with exactly this name or, if there is none, in another letter case."""
-        name = _unquoted(column)
-        for names in (self._header, self._layout.short_names):
-            exact = [i for i, n in enumerate(names) if n == name]
-            if places := exact or [
-                i for i, n in enumerate(names) if name and comparable_name(n) == comparable_name(name)
-            ]:
-                return places
-        return []
+        name = column.strip(" ")
+        exact = [i for i, other in enumerate(self._header) if other == name]
+        return exact or [
+            i for i, other in enumerate(self._header) if name and comparable_name(other) == comparable_name(name)
+        ]
 
     def _chunk(
         self,
@@ -298,18 +275,18 @@ class CsvFile:
         return f"{reason} ({ROW_NAMES_HINT})" if may_have_row_name else reason
 
     def _read_layout(self, default: str, delimiter: str | None, header_line: int | None) -> CsvLayout:
-        head, wanted = b"", SAMPLE_BYTES
+        head, sample_bytes = b"", SAMPLE_BYTES
         blocks = self._blocks(SAMPLE_BYTES)
         infer = partial(infer_layout, self.file, default=default, delimiter=delimiter, header_line=header_line)
         layout = None
         for block in blocks:
             head += block
-            if len(head) < wanted:
+            if len(head) < sample_bytes:
                 continue
             layout = infer(head, final=False)
             if layout is not None or len(head) > MAX_LINE_BYTES:
                 break
-            wanted = 2 * len(head)
+            sample_bytes = 2 * len(head)
         else:
             layout = infer(head, final=True)
         if layout is None:
@@ -321,19 +298,8 @@ class CsvFile:
         return layout
 
 
-def _is_aligned(sample: bytes) -> bool:
-    """Whether lines have columns that are aligned with several spaces, and no other delimiter."""
-    lines = [line for line in sample.splitlines()[:SAMPLE_ROWS] if line.strip()]
-    widths = Counter(len(line.split()) for line in lines)
-    width, most = max(widths.items(), key=lambda item: item[1], default=(0, 0))
-    plain = not any(d.encode() in line for line in lines for d in DELIMITERS)
-    return (
-        plain and width > 2 and most > 1 and 5 * most >= 4 * len(lines) and any(b"  " in line.strip() for line in lines)
-    )
-
-
 class _SingleSpaces:
-    """A text in which one space separates the cells of a row."""
+    """Converts a text whose columns are aligned with spaces, so that exactly one space separates its cells."""
 
     def __init__(self, blocks: Callable[[int], TextBlocks], size: int) -> None:
         self._blocks = blocks(size)
@@ -346,13 +312,9 @@ class _SingleSpaces:
             self.position = self._blocks.position
             text, line_end, rest = (rest + block).rpartition(b"\n")
             if line_end:
-                yield re.sub(rb"(?m)^ | (?=\r?$)", b"", re.sub(rb" +", b" ", text)) + line_end
+                yield _SURPLUS_SPACES.sub(rb"\1", text) + line_end
         self.damage = self._blocks.damage
-        yield re.sub(rb" +", b" ", rest.strip(b" "))
-
-
-def _unquoted(name: str) -> str:
-    return name.strip(" ")
+        yield _SURPLUS_SPACES.sub(rb"\1", rest)
 
 
 def _without_no_break_spaces(cells: pa.Array, read_row: Callable[[int], str]) -> pa.Array:

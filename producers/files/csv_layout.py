@@ -1,7 +1,8 @@
-"""The layout of a CSV text: the delimiter, the header line and the lines around it.
+"""Finds the delimiter and the header of a CSV text in its first rows.
 
-The layout is inferred from a file's first rows. Titles above the header have fewer cells than the table, or other kinds of
-values than its columns. Lines of units below it have no values at all, and a known unit.
+The delimiter is the one that gives most rows the same number of cells. The header is the first row of that width which has
+names in most cells. Rows above it are titles, and rows of units directly below it are skipped too. If the header is unclear,
+the import stops and names the option that decides. docs/decisions.md says why no library does this.
 """
 
 import csv
@@ -20,16 +21,14 @@ from fluvial.producers.files.column_names import TIME_NAME
 from fluvial.producers.files.csv_rows import split_rows
 from fluvial.producers.files.derived_columns import times_of_day
 from fluvial.producers.files.input_files import InputFile
-from fluvial.producers.files.row_names import MISPLACED_HEADING_HINT, ROW_NAMES_NOTE, has_row_names
 from fluvial.producers.files.source_files import NOT_UTF8, ImportFileError, comparable_name
-from fluvial.producers.files.stacked_names import find_name_rows
 from fluvial.producers.files.text_files import encoding_hint
 
 DELIMITERS = ",;\t|"
 SAMPLE_ROWS = 1_000
 MAX_TITLE_ROWS = 50
 MAX_UNIT_ROWS = 3
-MAX_DATES_IN_METADATA = 3
+ROW_NAMES_HINT = "if each line begins with a row name, as from R, add a name for it at the start of the header"
 _AS_UNITS = "skipped, as units"
 _NAMES = {",": "comma", ";": "semicolon", "\t": "tab", "|": "vertical bar"}
 
@@ -44,7 +43,6 @@ _DATE = re.compile(
     r"(\d{4}[-./年]\d{1,2}[-./月]\d{1,2}日?|\d{1,2}[./-]\d{1,2}[./-]\d{2,4})([ T_].*)?|1\d{9}(\d{3}){0,3}(\.\d+)?|(19|20)\d{6,12}"
     r"|(\w+,? )?(\d{1,2}[-. ]+[^\W\d]{3,}|[^\W\d]{3,} \d{1,2})[-., ]+(19|20)\d\d\b.*"
 )
-_YEAR = re.compile(r"(19|20)\d\d")
 _TIME_UNIT = re.compile(r"(?i)utc|gmt|yy|hh|date|time|^ts$")
 # Lines above the header with as many cells as the table: Campbell loggers describe the station, InfluxDB the columns.
 _ANNOTATIONS = ("TOA5", "#group", "#datatype", "#default")
@@ -52,14 +50,20 @@ _ANNOTATIONS = ("TOA5", "#group", "#datatype", "#default")
 
 @dataclass(frozen=True, slots=True)
 class CsvLayout:
-    """``skipped`` rows precede the data, with the header. ``findings`` describe what differs from a plain file.
+    """How the rows of a CSV text are read.
 
-    ``repeated`` are the names of several columns, which are numbered in ``header``. ``line`` is the text of the header; a
-    file that consists of several exports has it several times. In an ``annotated`` file, lines with # precede each one.
-    ``units`` are those in the lines below the header, or "", for each column; ``unit_rows`` is the number of these lines.
-    ``heading`` is the text of the skipped rows without the header. If names are in several rows, ``name_rows`` has their
-    parts row by row, and ``short_names`` what each column is called by the header alone. ``lacks_heading``: most rows
-    have one cell more than the header. ``unit_cells`` are the positions of the cells that the lines of units fill.
+    Attributes:
+        header: the unique name of each column, or "" for a column that is left out.
+        skipped: the number of rows before the data, including the header.
+        findings: notes on what differs from a plain file.
+        repeated: the names that several columns have. They are numbered in ``header``.
+        line: the text of the header, which recurs in a file that consists of several exports.
+        annotated: whether lines that begin with # describe the columns, as in the exports of InfluxDB.
+        units: the unit of each column in the rows below the header, or "".
+        unit_rows: the number of these rows.
+        unit_cells: the positions of the cells that these rows fill.
+        heading: the text of the skipped rows, without the header.
+        lacks_heading: whether most rows have one cell more than the header.
     """
 
     delimiter: str
@@ -72,8 +76,6 @@ class CsvLayout:
     units: tuple[str, ...] = ()
     unit_rows: int = 0
     heading: str = ""
-    name_rows: tuple[Sequence[str], ...] = ()
-    short_names: tuple[str, ...] = ()
     lacks_heading: bool = False
     unit_cells: frozenset[int] = frozenset()
 
@@ -85,7 +87,11 @@ class CsvLayout:
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
-    """The first rows as split by one delimiter. ``header`` is a row number, ``share`` that of rows of equal width."""
+    """The first rows of a file, split by one delimiter.
+
+    ``width`` is the most frequent number of cells, and ``share`` is the share of the rows that have it. ``header`` is the index
+    of the row with the column names.
+    """
 
     delimiter: str
     rows: Sequence[bytes]
@@ -94,7 +100,6 @@ class _Reading:
     width: int
     share: float
     header: int
-    has_row_names: bool = False
 
     def cells(self, row: int) -> list[str]:
         return split_cells(self.rows[row].decode(errors="replace"), self.delimiter)
@@ -108,7 +113,7 @@ def infer_layout(
     ``delimiter`` and ``header_line`` (from 1) are the user's, if given. ``default`` is used if no delimiter occurs.
 
     Raises:
-        ImportFileError: two delimiters are equally plausible, or the header is missing or not UTF-8.
+        ImportFileError: two delimiters are equally plausible, or the header is missing, unclear or not UTF-8.
     """
     path = file.path
     declared = _SEPARATOR_LINE.fullmatch(re.split(rb"[\r\n]", sample.lstrip(b"\r\n"), maxsplit=1)[0])
@@ -134,11 +139,19 @@ def infer_layout(
         findings = (*_findings(best, default, 0), f"there are no column names, so they are {places[0]} to {places[-1]}")
         return CsvLayout(best.delimiter, places, best.header, findings)
     units = _unit_rows(best, len(header))
+    if header_line is None:
+        _require_one_header(best, header, units, path)
+    if not units and _may_be_shifted(best):
+        raise ImportFileError(
+            f"{path}: the header ends with a delimiter, and it is unclear whether the first or the last column has no name",
+            hint="if each line begins with a row name, as from R, move that delimiter to the start of the header; "
+            "otherwise add a name after it",
+        )
     names, repeated, notes = _complete_names(header, best, best.header + 1 + units)
     below_header = [best.cells(best.header + 1 + i) for i in range(units)]
     annotated = best.header > 0 and best.cells(best.header - 1)[0] in _ANNOTATIONS[1:]
     heading_rows = [*best.rows[: best.header], *best.rows[best.header + 1 : best.header + 1 + units]]
-    layout = CsvLayout(
+    return CsvLayout(
         best.delimiter,
         tuple(names),
         best.header + 1 + units,
@@ -152,15 +165,36 @@ def infer_layout(
         lacks_heading=best.width == len(names) + 1,
         unit_cells=frozenset(i for row in below_header for i, cell in enumerate(row) if cell not in DEFAULT_NULLS),
     )
-    if annotated:
-        return layout
-    layout = _with_stacked_names(layout, best, 0 if header_line is None else best.header, default)
-    if layout.skipped == best.header + 1 and not layout.name_rows and _may_be_shifted(best):
+
+
+def _require_one_header(reading: _Reading, header: Sequence[str], units: int, path: Path) -> None:
+    """Refuse a file whose column names may also be in another row, because its columns could get wrong names."""
+    end = min(len(reading.rows), reading.header + MAX_TITLE_ROWS)
+    below = {row: reading.cells(row) for row in range(reading.header + 1, end)}
+    dated_columns = {column for cells in below.values() for column, cell in enumerate(cells) if _DATE.fullmatch(cell)}
+
+    def names_dates(cells: Sequence[str]) -> bool:
+        above_dates = (cell for column, cell in enumerate(cells) if column in dated_columns)
+        return any(TIME_NAME.search(cell) and not cell.startswith("UTC") for cell in above_dates)
+
+    # Metadata can be as wide as the table, but it does not name the table's column of times.
+    other = next((row for row, cells in below.items() if names_dates(cells) and not any(map(_is_value, cells))), None)
+    if other is not None and not names_dates(header):
         raise ImportFileError(
-            f"{path}: the header ends with a delimiter, and it is unclear whether the first or the last column has no name",
-            hint=MISPLACED_HEADING_HINT,
+            f"{path}: the column names could be in line {reading.line[reading.header]} or in line {reading.line[other]}",
+            hint=f"choose one, e.g. with --header-line {reading.line[other]}, or join the names into one line",
         )
-    return layout
+    # Merged cells and pivot tables leave empty or equal names, which a neighbouring row completes.
+    names = list(dropwhile(str.isspace, [name or " " for name in reversed(header)]))
+    is_incomplete = " " in names[:-1] or len(set(names)) < len(names)
+    for row in (reading.header - 1, reading.header + 1 + units) if is_incomplete and dated_columns else ():
+        cells = list(filter(None, reading.cells(row))) if row >= 0 else []
+        if len(cells) > 1 and cells[0] not in _ANNOTATIONS and not any(map(_is_value, cells)):
+            lines = sorted((reading.line[reading.header], reading.line[row]))
+            raise ImportFileError(
+                f"{path}: the column names seem to be spread over lines {lines[0]} and {lines[1]}",
+                hint=f"join them into one line, or use only one of them, e.g. with --header-line {lines[1]}",
+            )
 
 
 def _may_be_shifted(reading: _Reading) -> bool:
@@ -179,64 +213,20 @@ def _may_be_shifted(reading: _Reading) -> bool:
     return not (_DATE.fullmatch(time_cell) or _YEAR_OR_CLOCK.search(time_cell))
 
 
-def _with_stacked_names(layout: CsvLayout, reading: _Reading, top: int, expected_delimiter: str) -> CsvLayout:
-    """Return the layout with the names of all rows from ``top`` on that have some; see `find_name_rows`."""
-    width = len(layout.header)
-    end = min(len(reading.rows), reading.header + MAX_UNIT_ROWS + 2)
-    rows = [(reading.cells(i) + [""] * width)[:width] for i in range(top, end)]
-    header = reading.header - top
-    first_data = next((i for i in range(header + 1, len(rows)) if any(map(_DATE.fullmatch, rows[i]))), None)
-    if first_data is None or first_data < 2:
-        return layout
-    data_row = rows[first_data]
-    named = [i for i in range(width) if any(row[i] for row in rows[header:first_data])]
-    untimed = [i for i in named if not _DATE.fullmatch(data_row[i]) and ":" not in data_row[i]]
-    # Ids before the measures have their name in one row only.
-    nearby_rows = rows[max(header - 1, 0) : first_data]
-    measures = list(dropwhile(lambda i: sum(bool(row[i]) for row in nearby_rows) < 2, untimed))
-    name_rows = find_name_rows(rows[:first_data], header, measures) if measures else {}
-    # A repeated name outside of all groups shows that these do not begin at their names.
-    if not name_rows or any(rows[header][i] in layout.repeated for i in untimed if i not in measures):
-        return layout
-    names = list(layout.header)
-    for column in set(named) - set(measures):
-        if not TIME_NAME.search(rows[header][column]):
-            parts = [row[column] for row in rows[header:first_data] if row[column]]
-            names[column] = next(filter(TIME_NAME.search, parts), names[column])
-    for column, *parts in zip(measures, *name_rows.values(), strict=True):
-        names[column] = " ".join(" ".join(parts).split())
-    unit_rows = [rows[i] for i in range(header + 1, first_data) if i not in name_rows]
-    findings = _findings(replace(reading, header=top + min(name_rows)), expected_delimiter, 0)
-    return replace(
-        layout,
-        header=tuple(names),
-        skipped=top + first_data,
-        findings=(*findings, f"column names continue to line {reading.line[top + first_data - 1]}"),
-        units=_units_of_columns(unit_rows),
-        unit_rows=first_data - header - 1,
-        name_rows=tuple(name_rows.values()),
-        short_names=layout.header,
-    )
-
-
 def _units_of_columns(rows: Sequence[Sequence[str]]) -> tuple[str, ...]:
     return tuple(next(filter(None, map(known_unit, column)), "") for column in zip(*rows, strict=False))
 
 
 def _complete_names(
-    header: Sequence[str], found: _Reading, first: int
+    header: Sequence[str], reading: _Reading, first: int
 ) -> tuple[list[str], tuple[str, ...], tuple[str, ...]]:
     """Return unique column names, the names that several columns have, and notes for the user.
 
-    Data begin in row ``first``. Lines before it continue the names, if columns have their name there.
+    The data begin in row ``first``.
     """
     names, notes = list(header), []
-    extra = [cells for i in range(found.header + 1, first) if len(cells := found.cells(i)) == len(names)]
-    if any(cells[i] for cells in extra for i, name in enumerate(names) if not name):
-        names = [" ".join(filter(None, parts)) for parts in zip(names, *extra, strict=True)]
-        notes.append(f"column names continue to line {found.line[first - 1]}")
     if "" in names:
-        rows = [found.cells(i) for i in range(first, len(found.rows))]
+        rows = [reading.cells(i) for i in range(first, len(reading.rows))]
         names = _name_unnamed(names, rows)
         for i, name in enumerate(names):
             if not name and any(len(row) > i and row[i] for row in rows):
@@ -267,83 +257,12 @@ def _read(sample: bytes, delimiter: str, final: bool, header_line: int | None, s
     seen = Counter(counts[skip:])
     most = max(seen.values())
     width = max(n for n, times in seen.items() if times == most)
-    found = _Reading(delimiter, rows, counts, lines, width, seen[width] / (len(rows) - skip), skip)
-    if (completed := _with_row_names(found)) and header_line in (None, lines[completed.header]):
-        return completed
+    reading = _Reading(delimiter, rows, counts, lines, width, seen[width] / (len(rows) - skip), skip)
     if header_line is not None:
         header = lines.index(header_line) if header_line in lines else -1
     else:
-        header = next((i for i in range(skip, min(len(rows), MAX_TITLE_ROWS)) if _is_header(found, i, skip)), skip)
-        header = _header_below_metadata(replace(found, header=header))
-    return replace(found, header=header)
-
-
-def _with_row_names(reading: _Reading) -> _Reading | None:
-    """Return the reading with an empty heading above the row names; None if the table has no such names."""
-    first = reading.fields.index(reading.width, reading.header)
-    header = first - 1
-    if header < reading.header or reading.fields[header] != reading.width - 1:
-        return None
-    if _rows_end_with_empty_cell(reading, first) or not any(map(_is_value, reading.cells(first))):
-        return None
-    full_rows = [row for row, fields in zip(reading.rows, reading.fields, strict=True) if fields == reading.width]
-    names = reading.cells(header)
-    is_quoted_as_in_r = has_row_names(reading.rows[header], full_rows, reading.delimiter)
-    if _is_value(names[0]) or not (is_quoted_as_in_r or _has_shifted_times(names, reading.cells(first))):
-        return None
-    rows, fields = list(reading.rows), list(reading.fields)
-    rows[header] = b'""' + reading.delimiter.encode() + rows[header]
-    fields[header] += 1
-    return replace(reading, rows=rows, fields=fields, header=header, has_row_names=True)
-
-
-def _has_shifted_times(names: Sequence[str], cells: Sequence[str]) -> bool:
-    """Whether a row begins with a number, and the time that the header names first comes after that."""
-    is_numbered = cells[0].isdecimal() and not _DATE.fullmatch(cells[0])
-    has_time = bool(TIME_NAME.fullmatch(names[0]) and _DATE.fullmatch(cells[1]))
-    return len(names) > 1 and is_numbered and has_time
-
-
-def _header_below_metadata(reading: _Reading) -> int:
-    """Return the row of the column names, given that metadata above them can be as wide as the table.
-
-    The table is recognised by its times. The names are in the last row before them that has only names, unless that is
-    a row of units.
-    """
-    rows = [i for i in range(reading.header, min(len(reading.rows), 2 * MAX_TITLE_ROWS)) if _fits(reading, i)]
-    cells = {i: reading.cells(i) for i in rows}
-    for date in (_DATE, _YEAR):
-        dated = Counter(column for i in rows[1:] for column, cell in enumerate(cells[i]) if date.fullmatch(cell))
-        if dated:
-            break
-    else:
-        return reading.header
-    time_column = max(dated, key=lambda column: (dated[column], -column))
-
-    def time_cell(row: int) -> str:
-        return cells[row][time_column] if time_column < len(cells[row]) else ""
-
-    header = reading.header
-    if header not in cells or TIME_NAME.fullmatch(time_cell(header)):
-        return header
-    values_seen, dates_seen = any(map(_is_value, cells[header])), 0
-    for row in rows[1:]:
-        dates_seen += date.fullmatch(time_cell(row)) is not None
-        if dates_seen > MAX_DATES_IN_METADATA:
-            break
-        if not _are_names(cells[row]):
-            values_seen = values_seen or any(map(_is_value, cells[row]))
-            continue
-        names_time, header_names_time = (bool(TIME_NAME.search(time_cell(i))) for i in (row, header))
-        if dates_seen:  # the lines above could be a table of their own
-            better = names_time and not header_names_time and len(rows) > 2 * rows.index(row)
-        elif values_seen:
-            better = names_time or not header_names_time
-        else:  # below an empty cell, the names continue
-            better = names_time and not header_names_time and time_cell(header) != ""
-        if better and 2 * sum(bool(known_unit(cell)) for cell in cells[row]) < len(cells[row]):
-            header, values_seen = row, False
-    return header
+        header = next((i for i in range(skip, min(len(rows), MAX_TITLE_ROWS)) if _is_header(reading, i, skip)), skip)
+    return replace(reading, header=header)
 
 
 def _fits(reading: _Reading, row: int) -> bool:
@@ -385,24 +304,24 @@ def other_names(line: str, layout: CsvLayout) -> list[str]:
     return [cell for cell in cells if cell] if shared or any(map(TIME_NAME.search, names)) else []
 
 
-def _is_header(found: _Reading, row: int, first: int) -> bool:
+def _is_header(reading: _Reading, row: int, first: int) -> bool:
     """Whether a row can have the column names. The first row is believed to have them unless it looks like a title."""
-    if not _fits(found, row):
+    if not _fits(reading, row):
         return False
-    cells = found.cells(row)
+    cells = reading.cells(row)
     if 2 * sum(map(bool, cells)) <= len(cells) or cells[0] in _ANNOTATIONS:
         return False
-    if cells[0].startswith("# ") and any(not r.startswith(b"#") for r in found.rows[row + 1 : row + 2]):
+    if cells[0].startswith("# ") and any(not r.startswith(b"#") for r in reading.rows[row + 1 : row + 2]):
         # A comment, if the next line has names. Otherwise it is the header itself.
-        return not _is_header(found, row + 1, first)
+        return not _is_header(reading, row + 1, first)
     return row == first or not any(_VALUE.fullmatch(c) for c in cells) or _are_names(cells)
 
 
-def _lacks_names(found: _Reading) -> bool:
+def _lacks_names(reading: _Reading) -> bool:
     """Whether the row of the column names has values: only numbers, the same kinds as below, or a date above a date."""
-    if found.header + 1 >= len(found.rows) or found.fields[found.header] != found.fields[found.header + 1]:
+    if reading.header + 1 >= len(reading.rows) or reading.fields[reading.header] != reading.fields[reading.header + 1]:
         return False
-    cells, below = found.cells(found.header), found.cells(found.header + 1)
+    cells, below = reading.cells(reading.header), reading.cells(reading.header + 1)
     has_same_kinds = list(map(_is_value, cells)) == list(map(_is_value, below))
     # Names can be numbers, such as years or depths, but not that of the first column.
     if has_same_kinds and cells and _is_value(cells[0]):
@@ -470,16 +389,14 @@ def _are_units(cells: Sequence[str], data_cells: Sequence[str]) -> bool:
     )
 
 
-def _findings(found: _Reading, expected: str, units: int) -> tuple[str, ...]:
+def _findings(reading: _Reading, expected: str, units: int) -> tuple[str, ...]:
     notes = []
-    if found.delimiter != expected:
-        notes.append(f"cells are separated by {_NAMES.get(found.delimiter, found.delimiter)}s")
-    if found.header:
-        notes.append(f"column names are in line {found.line[found.header]}")
-    if found.has_row_names:
-        notes.append(ROW_NAMES_NOTE)
+    if reading.delimiter != expected:
+        notes.append(f"cells are separated by {_NAMES.get(reading.delimiter, reading.delimiter)}s")
+    if reading.header:
+        notes.append(f"column names are in line {reading.line[reading.header]}")
     if units:
-        first, last = found.line[found.header + 1], found.line[found.header + units]
+        first, last = reading.line[reading.header + 1], reading.line[reading.header + units]
         where = f"line {first} has" if first == last else f"lines {first} to {last} have"
         notes.append(f"{where} no values and {'is' if first == last else 'are'} {_AS_UNITS}")
     return tuple(notes)

@@ -1,4 +1,4 @@
-"""Columns that are not in the rows of a file, but in its path, in the order of its rows, or in the names of its columns."""
+"""Adds columns that are not in the rows of a file, but in its path, the order of its rows, or the names of its columns."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence

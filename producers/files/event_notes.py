@@ -1,4 +1,4 @@
-"""Notes about valid events that the tables will not show as the user expects: duplicates, replaced rows and changed values.
+"""Warns of valid events that a table will not show as the user expects: duplicates, replaced rows and changed values.
 
 None stops an import. An export can have several versions of a post, and a post can quote a damaged text.
 """

@@ -1,4 +1,4 @@
-"""From a chunk of a file to encoded events, by an import plan. Pure: the same chunk gives the same events.
+"""Converts a chunk of a file to encoded events, following an import plan. The same chunk always gives the same events.
 
 An import and its dry run share this code.
 """
@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.sql_types import SqlType
 from fluvial.base.formats.columnar.arrow_columns import column_to_arrow, mask_of, spans_from_arrow
 from fluvial.base.formats.columnar.columns import concat_spans, repeat_text, spans_from_strings
 from fluvial.base.formats.columnar.keys import as_key_text
@@ -23,7 +24,6 @@ from fluvial.producers.convert.accents import compose_cells
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells
-from fluvial.producers.convert.nested_numbers import with_plain_members
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.convert.sql_columns import convert_field, fill_default, mark_violations, select_nulls
 from fluvial.producers.convert.time_formats import AMBIGUOUS_DATE, SPREADSHEET, interval_starts
@@ -32,12 +32,15 @@ from fluvial.producers.convert.units import without_unit
 from fluvial.producers.convert.values import (
     FLAGGED_NUMBER,
     MIXED,
+    NOT_A_NUMBER,
+    DecimalSeparator,
     bytes_of,
     cell_texts,
     decoded_array,
     is_text,
     mixed_array,
     mixed_values,
+    plain_number_texts,
     plain_numbers,
     scalar_text,
     suggest_null_option,
@@ -46,7 +49,7 @@ from fluvial.producers.convert.values import (
     to_texts,
     to_utf8,
 )
-from fluvial.producers.event_topics import EventField
+from fluvial.producers.event_topics import EventField, sql_field
 from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE, ImportPlan, default_column
 from fluvial.producers.files.rejections import Cause, InvalidRows, RejectedLine
 from fluvial.producers.files.source_files import Chunk, MeasureColumn
@@ -171,7 +174,7 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
         if f.sql_type is not None and f.sql_type.name == "JSON":
             cells = [_as_json(value) for value in cells]
         elif f.sql_type is not None and f.sql_type.members and plan.decimal is not None:
-            cells = [with_plain_members(value, f.sql_type, plan.decimal) for value in cells]
+            cells = [_with_plain_members(value, f.sql_type, plan.decimal) for value in cells]
     elif f.kind == "text" and f.sql_type is not None:  # SQL counts spaces too
         cells = _join_texts(parts, invalid, f.name) if len(parts) > 1 else cells
     elif f.kind == "text":
@@ -435,7 +438,7 @@ class EventEncoder:
         built = build_events(chunk, self.plan)
         columns = self._privacy.apply(built.columns, self.plan.fields)
         columns = columns if self.plan.table is None else self.plan.table.split_time(columns)
-        keys = self.record_keys(columns)
+        keys = as_key_text(columns[self.plan.key]) if self.plan.table is None else self.plan.table.record_keys(columns)
         values = self._encoder.encode(columns)
         reasons = self._rejected_rows(built, keys, values, columns)
         rejected, dropped = list(built.rejected), built.dropped
@@ -457,10 +460,6 @@ class EventEncoder:
             keys, values, columns, rejected, built.lines, built.empty, built.nulls, chunk.position, built, dropped
         )
 
-    def record_keys(self, columns: Mapping[str, Column]) -> Spans:
-        """Return the record keys of encoded events."""
-        return as_key_text(columns[self.plan.key]) if self.plan.table is None else self.plan.table.record_keys(columns)
-
     def _with_time(self, reason: str, built: EventRows, row: int) -> str:
         """Add the time of a row to a reason that is about it."""
         for f in self.plan.fields:
@@ -477,16 +476,30 @@ class EventEncoder:
     ) -> dict[int, str]:
         """Return the rows of the chunk whose events Kafka or the worker would reject, with the first reason of each."""
         large = np.flatnonzero(values.length + np.maximum(keys.length, 0) > MAX_EVENT_BYTES)
-        found = [(i, f"larger than {MAX_EVENT_BYTES} bytes when encoded") for i in large.tolist()]
+        problems = [(i, f"larger than {MAX_EVENT_BYTES} bytes when encoded") for i in large.tolist()]
         for name, is_missing in () if self.plan.table is None else self.plan.table.find_missing(columns):
-            found += [(i, f"{name}: missing") for i in np.flatnonzero(is_missing).tolist()]
+            problems += [(i, f"{name}: missing") for i in np.flatnonzero(is_missing).tolist()]
         if self.plan.table is not None and self.plan.table.checks:
             invalid = InvalidRows(len(built))
             mark_violations(self.plan.table, columns, invalid)
-            found += [(i, invalid.reason(i)) for i in invalid.bad_rows().tolist()]
+            problems += [(i, invalid.reason(i)) for i in invalid.bad_rows().tolist()]
         if self._check is not None:
-            found += self._check.rejections(keys, values, columns)
+            problems += self._check.rejections(keys, values, columns)
         reasons: dict[int, str] = {}
-        for i, reason in found:
+        for i, reason in problems:
             reasons.setdefault(int(built.row[i]), reason)
         return reasons
+
+
+def _with_plain_members(value: Any, sql_type: SqlType, decimal: DecimalSeparator) -> Any:
+    """Apply --decimal to the numbers that a list, struct or map has as texts. Texts in another notation stay."""
+    members = dict(sql_type.members)
+    if isinstance(value, list) and sql_type.carrier == "array":
+        return [_with_plain_members(item, sql_type.item, decimal) for item in value]
+    if isinstance(value, dict):
+        types = {name: members.get(name) or members.get("") for name in value}
+        return value | {name: _with_plain_members(value[name], kind, decimal) for name, kind in types.items() if kind}
+    if isinstance(value, str) and sql_field("", sql_type).is_number:
+        [plain] = plain_number_texts([value.encode(errors="replace").decode()], (), decimal)
+        return value if plain == NOT_A_NUMBER else plain
+    return value

@@ -12,20 +12,17 @@ from fluvial.producers.files.avro_file import read_avro
 from fluvial.producers.files.csv_file import CsvFile
 from fluvial.producers.files.derived_columns import PathColumns, TimeColumns
 from fluvial.producers.files.input_files import InputFile
-from fluvial.producers.files.json_file import SCRIPT_PREFIX, JsonRecords
+from fluvial.producers.files.json_file import JsonRecords
 from fluvial.producers.files.parquet_file import ParquetFile, read_arrow_records, read_parquet_records
 from fluvial.producers.files.record_file import RecordFile
 from fluvial.producers.files.sensor_columns import SensorColumns
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.files.table_columns import match_columns
-from fluvial.producers.files.text_files import TextBlockReader, looks_western
+from fluvial.producers.files.text_files import TextBlockReader, require_unicode
 
 Format = Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html", "senml"]
 RECORD_FORMATS = ("ndjson", "avro", "parquet", "arrow")
 
-WESTERN_NOTE = (
-    "the text is not UTF-8 and is read as cp1252 (Windows, Western Europe); if names look wrong, set --encoding"
-)
 _SAMPLE_BYTES = 1 << 16
 _MARKS: dict[bytes, Format] = {
     rb"PAR1(?![ -~\t\r\n]{4})": "parquet",  # a CSV file can begin with a column PAR1
@@ -46,25 +43,29 @@ _UNSUPPORTED = {
 }
 _JSON = re.compile(rb'\s*(\{\s*["}]|\[\s*(\{|\[|\]\s*$))')
 _JSON_LINE = re.compile(rb'(?m)^\s*\{\s*"')
+_SCRIPT = re.compile(rb'\s*[A-Za-z_$][\w$. ]*[=(]\s*(?=\[\s*\{|\{\s*")')
+# pandas writes {"time": {"0": …}, "value": {"0": …}} or {"columns": […], "index": […], "data": […]}. Others write [[…], […]].
+_TABLE_IN_JSON = re.compile(
+    rb'(?!.*\}\s*\n\s*\{)\s*(\{\s*"([^"]*"\s*:\s*\{\s*"\d+"|columns"\s*:\s*\[)|\[\s*\[\s*[^\s{])'
+)
 _MARKUP = re.compile(rb"\s*<(\?xml|!doctype|!--|html|head|body|meta|style|table|div)\b", re.IGNORECASE)
 _CONTROL_CHARACTER = re.compile(rb"[\x01-\x08\x0e-\x19]")
 
 
 @dataclass(frozen=True, slots=True)
 class FileOptions:
-    """How to read the files of an import. What is None is detected.
+    """The options that say how the files of an import are read. An option that is None is detected.
 
     Attributes:
         kind: the format.
         delimiter: the separator of cells in CSV.
-        encoding: that of a text file without a byte-order mark.
+        encoding: the encoding of a text file that has no byte-order mark.
         header_line: the line of the column names in a table, from 1.
         sheet: the sheet of a spreadsheet.
         decimal: the decimal separator of numbers in the texts of a spreadsheet.
         explode: paths of lists whose items are the rows, outer lists first. Lists side by side are separated by commas.
         time_columns: ``FIRST..LAST``, the columns whose names are times.
-        may_have_units: whether lines without numbers below the header of a table are units; otherwise they are data.
-        text_columns: those that a table stores as texts. In them, a cell such as L is a value and no unit.
+        text_columns: the columns that a table stores as texts. In them, a cell such as L is a value and no unit.
         sensor_columns: ``A,B``, the sensors with which the names of columns begin or end.
         point_rows: the rows that points of line protocol become; without it, they are sensor readings.
     """
@@ -77,7 +78,6 @@ class FileOptions:
     decimal: DecimalSeparator | None = None
     explode: tuple[str, ...] = ()
     time_columns: str | None = None
-    may_have_units: bool = True
     sensor_columns: str | None = None
     point_rows: RowBuilder | None = None
     text_columns: tuple[str, ...] = ()
@@ -92,7 +92,7 @@ def open_sources(files: Sequence[InputFile], options: FileOptions) -> list[Sourc
     sources = [open_reader(file, options) for file in files]
     for source in (source for source in sources if isinstance(source, CsvFile)):
         text_columns = [*options.text_columns, *match_columns(options.text_columns, [source]).values()]
-        if not options.may_have_units or source.has_units_only_in(text_columns):
+        if source.has_units_only_in(text_columns):
             source.read_lines_of_units()
     if options.time_columns is not None:
         sources = [TimeColumns(source, options.time_columns) for source in sources]
@@ -127,22 +127,27 @@ def open_records(file: InputFile, options: FileOptions) -> RecordFile:
     """Return the records of a file in one of the `RECORD_FORMATS`."""
     kind = options.kind or detect_format(file, options.encoding)
     if kind == "ndjson":
-        encoding, notes = _text_encoding(file, options)
-        records = JsonRecords(file, encoding)
-        return RecordFile(file, records, [*notes, *records.notes], options.explode)
+        records = JsonRecords(file, _check_text(file, options))
+        if not options.explode and _TABLE_IN_JSON.match(_text_sample(file, options.encoding)):
+            raise ImportFileError(
+                f"{file.path} has a whole table in one JSON value",
+                hint='save it as CSV, or with an object for each row; in pandas, use to_json(orient="records")',
+            )
+        return RecordFile(file, records, records.notes, options.explode)
     read = {"parquet": read_parquet_records, "arrow": read_arrow_records, "avro": read_avro}[kind]
     return RecordFile(file, partial(read, file), exploded=options.explode)
 
 
-def _text_encoding(file: InputFile, options: FileOptions) -> tuple[str | None, list[str]]:
-    """Return the encoding of a text without a byte-order mark, and a note if it is inferred."""
-    if options.encoding is None and looks_western(file):
-        return "cp1252", [WESTERN_NOTE]
-    return options.encoding, []
+def _check_text(file: InputFile, options: FileOptions) -> str | None:
+    """Return the encoding that the user has given. Without one, the text must be Unicode."""
+    if options.encoding is None:
+        require_unicode(file)
+    return options.encoding
 
 
 def _open_text(file: InputFile, kind: Format, options: FileOptions) -> SourceFile:
-    encoding, notes = _text_encoding(file, options)
+    encoding = _check_text(file, options)
+    notes: list[str] = []
     if kind == "line-protocol":
         from fluvial.producers.files.line_protocol import read_line_protocol, text_field_notes  # loads the gateway
 
@@ -160,14 +165,13 @@ def _open_text(file: InputFile, kind: Format, options: FileOptions) -> SourceFil
     if kind == "html":
         from fluvial.producers.files.spreadsheet import open_html_table
 
-        return open_html_table(file, encoding, options.header_line, notes)
+        return open_html_table(file, encoding, options.header_line)
     return CsvFile(
         file,
         options.delimiter,
         default_delimiter="\t" if file.plain_name.suffix.lower() == ".tsv" else ",",
         encoding=encoding,
         header_line=options.header_line,
-        notes=tuple(notes),
     )
 
 
@@ -184,7 +188,7 @@ def detect_format(file: InputFile, encoding: str | None = None) -> Format:
     for mark, (description, hint) in _UNSUPPORTED.items():
         if beginning.startswith(mark):
             raise ImportFileError(f"{file.path} is {description}, which cannot be imported", hint=hint)
-    text = _text_sample(file, encoding)
+    text = _text_sample(file, encoding) or file.beginning(_SAMPLE_BYTES)
     if 50 * len(_CONTROL_CHARACTER.findall(text)) > len(text):
         raise ImportFileError(
             f"{file.path} is a binary file of an unknown format",
@@ -195,8 +199,13 @@ def detect_format(file: InputFile, encoding: str | None = None) -> Format:
 
         if is_senml(text):
             return "senml"
+    if script := _SCRIPT.match(text):
+        raise ImportFileError(
+            f"{file.path} is JavaScript, not JSON",
+            hint=f"remove `{script[0].decode().strip()}` from its start, and any `;` or `)` from its end",
+        )
     # The first line of NDJSON may be broken.
-    if _JSON.match(text) or SCRIPT_PREFIX.match(text) or 2 * len(_JSON_LINE.findall(text)) >= max(text.count(b"\n"), 1):
+    if _JSON.match(text) or 2 * len(_JSON_LINE.findall(text)) >= max(text.count(b"\n"), 1):
         return "ndjson"
     if _MARKUP.match(text):
         return "html"

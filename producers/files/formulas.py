@@ -1,4 +1,4 @@
-"""Formulas without a result. Libraries write them, and leave the calculation to the program that opens the workbook.
+"""Marks formulas that have no result. Libraries write them, and leave the calculation to the spreadsheet program.
 
 calamine takes them for empty cells, so they get an error of their own before it reads the file.
 """

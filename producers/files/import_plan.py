@@ -1,4 +1,4 @@
-"""The plan of an import: the source of each event field, checked against the event's schema and the files."""
+"""Decides where each field of an event comes from, and checks that against the event's schema and the files."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ from fluvial.producers.convert.values import (
     is_measure,
     similar_to_number,
 )
-from fluvial.producers.event_topics import EventField, EventTopic, event_fields, map_former_names
+from fluvial.producers.event_topics import EventField, EventTopic, event_fields, map_old_names
 from fluvial.producers.files.clocks import find_clock
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import ImportFileError, MeltedColumn, SourceFile, comparable_name, list_names
@@ -167,7 +167,7 @@ def plan_import(
     _check_columns(hashed, sources, "--hash")
     free = [f for f in fields if f.name not in taken and f.kind != "unsupported"]
     columns = {**request.columns, **{f.name: f.name for f in free if _available(f, sources)}}
-    columns |= _match_sql_fields(free, map_former_names(fields), sources)
+    columns |= _match_sql_fields(free, map_old_names(fields), sources)
     used = frozenset([*(c for f, text in columns.items() for c in joined.get(f, (text,))), *hashed])
     melted = [_parse_melt(text, sources, used, request) for text in request.melt]
     melt, notes = tuple(m for m, _ in melted), [note for _, note in melted if note]
@@ -248,8 +248,8 @@ def _match_sql_fields(
 ) -> dict[str, str]:
     """Return the paths that the columns of a SQL table are named after. Every file must have the required ones."""
     paths = match_columns([f.name for f in fields if f.sql_type is not None], sources)
-    former_paths = match_columns(new_names, sources)
-    paths = {new_names[former]: path for former, path in former_paths.items() if path not in paths.values()} | paths
+    old_paths = match_columns(new_names, sources)
+    paths = {new_names[old]: path for old, path in old_paths.items() if path not in paths.values()} | paths
     return {
         f.name: paths[f.name] for f in fields if f.name in paths and _available(replace(f, name=paths[f.name]), sources)
     }
@@ -371,7 +371,7 @@ def _parse_wildcard_melt(
 
 
 def _units(melt: Sequence[MeltedColumn], sources: Sequence[SourceFile], notes: list[str]) -> dict[str, str]:
-    """Return the units of measures by metric: those of the cells or, if they have none, those of the columns."""
+    """Return the units of measures by metric: a unit in the cells takes precedence over one in the header."""
     unit_by_metric = {}
     for m in melt:
         columns = dict.fromkeys(n for s in sources for n in s.available()) if m.every_leaf else [m.column]

@@ -1,4 +1,4 @@
-"""Import of files into a topic: read in chunks, converted to events, encoded, published, counted."""
+"""Runs an import: it reads the files in chunks, converts these to events, publishes the events, and counts them."""
 
 import asyncio
 from collections import Counter
@@ -79,12 +79,12 @@ class SeriesCounter:
         """Return all series, sorted by their names."""
         if not self._parts:
             return []
-        found = []
+        series = []
         for row in _grouped(pa.concat_tables(self._parts)).to_pylist():
             figures = [row.pop(name) for name in _FIGURES]
             names = tuple("" if v is None else v.decode(errors="replace") for v in row.values())
-            found.append(ImportedSeries(names, *figures))
-        return sorted(found, key=lambda s: s.names)
+            series.append(ImportedSeries(names, *figures))
+        return sorted(series, key=lambda s: s.names)
 
 
 def _grouped(table: pa.Table) -> pa.Table:
@@ -179,8 +179,7 @@ class Importer:
             return
         batches = self._order.batches()
         while (batch := await asyncio.to_thread(next, batches, None)) is not None:
-            keys = self._preparation.record_keys(batch.columns)
-            await self._publish(keys, batch.values)
+            await self._publish(*batch)
         await self._publisher.flush()
 
     async def _publish(self, keys: Spans, values: Spans) -> None:
@@ -197,7 +196,7 @@ class Importer:
         if self._check is not None:
             self._check.add(source, prepared.accepted)
         if self._order is not None:
-            self._order.add(prepared.values, prepared.columns)
+            self._order.add(prepared.keys, prepared.values, prepared.columns)
         rejected.write(sorted([*prepared.rejected, *prepared.dropped], key=lambda r: r.line))
         return prepared
 

@@ -1,4 +1,4 @@
-"""The files of an import: those in folders and archives, and their content without compression.
+"""Lists the files of an import, also in folders and archives, and opens their content without compression.
 
 Compressions and archives are recognised by their first bytes, never by a suffix.
 """
@@ -17,6 +17,7 @@ import zipfile
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from compression import zstd
 from contextlib import closing
 from dataclasses import dataclass, replace
 from fnmatch import fnmatch
@@ -26,7 +27,6 @@ from typing import IO, Any, Self
 from urllib.parse import unquote
 
 import lz4.frame
-import zstandard
 
 from fluvial.producers.files.source_files import ImportFileError
 
@@ -35,7 +35,7 @@ MAX_NESTING = 4
 DASH = Path("-")
 STANDARD_INPUT = Path("standard input")
 # What the libraries raise for damaged data. lz4 raises a RuntimeError, and so does zipfile for passwords and unknown methods.
-DAMAGE_ERRORS = (EOFError, OSError, RuntimeError, zlib.error, lzma.LZMAError, zstandard.ZstdError, zipfile.BadZipFile)
+DAMAGE_ERRORS = (EOFError, OSError, RuntimeError, zlib.error, lzma.LZMAError, zstd.ZstdError, zipfile.BadZipFile)
 
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 _COMPRESSION_SUFFIX = re.compile(r"\.(gz|gzip|bz2|xz|lzma|zst|zstd|lz4|zip|7z|tar|tgz)$", re.IGNORECASE)
@@ -49,41 +49,13 @@ _TABLE_LOG = re.compile(r"(^|/)(_delta_log/|\.hoodie/|metadata/[^/]*\.metadata\.
 _WORKBOOK_PARTS = frozenset({"xl/workbook.xml", "xl/workbook.bin", "content.xml"})
 
 
-class _ZstdReader(io.RawIOBase):
-    """Reads all frames of a Zstandard stream. The library's own reader does not report a truncated frame."""
-
-    def __init__(self, stored: IO[bytes]) -> None:
-        self._stored = stored
-        # Large dumps are compressed with `--long=31`.
-        self._decompressor = zstandard.ZstdDecompressor(max_window_size=1 << 31)
-        self._frame: Any = None
-        self._output = memoryview(b"")
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not self._output:
-            between_frames = self._frame is None or self._frame.eof
-            unused = self._frame.unused_data if self._frame is not None and between_frames else b""
-            compressed = unused or self._stored.read(1 << 14)
-            if not compressed:
-                if between_frames:
-                    return 0
-                raise EOFError("the file ends in the middle of a frame")
-            if between_frames:
-                self._frame = self._decompressor.decompressobj()
-            self._output = memoryview(self._frame.decompress(compressed))
-        size = min(len(buffer), len(self._output))
-        buffer[:size], self._output = self._output[:size], self._output[size:]
-        return size
-
-
+# Large dumps are compressed with `--long=31`.
+_ZSTD_OPTIONS: dict[int, int] = {zstd.DecompressionParameter.window_log_max: 31}
 _COMPRESSIONS: tuple[tuple[re.Pattern[bytes], Callable[[IO[bytes]], Any]], ...] = (
     (re.compile(rb"\x1f\x8b"), gzip.open),
     (re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)"), bz2.open),
     (re.compile(rb"\xfd7zXZ\x00|\x5d\x00\x00[\x00-\xff]\x00"), lzma.open),
-    (re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18"), lambda stored: io.BufferedReader(_ZstdReader(stored))),
+    (re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18"), partial(zstd.open, options=_ZSTD_OPTIONS)),
     (re.compile(rb"\x04\x22\x4d\x18"), lz4.frame.open),
 )
 

@@ -1,4 +1,4 @@
-"""JSON records: one object per line, in an array or one after the other."""
+"""Reads the objects of a JSON file, whether they are one per line, in an array or one after the other."""
 
 import json
 import re
@@ -9,27 +9,21 @@ import numpy as np
 from pydantic_core import from_json
 
 from fluvial.producers.convert.json_values import load_json
-from fluvial.producers.convert.sql_scalars import write_json
-from fluvial.producers.convert.written_values import EXACT_DIGITS, Exactness, WrittenNumber, parse_float
+from fluvial.producers.convert.written_values import EXACT_DIGITS, Exactness, parse_float
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.json_objects import split_objects
 from fluvial.producers.files.record_file import RecordBatch, truncated_batch
 from fluvial.producers.files.record_paths import Record
 from fluvial.producers.files.rejections import Cause, InvalidRow, RejectedLine
 from fluvial.producers.files.source_files import NOT_UTF8
-from fluvial.producers.files.text_files import TextBlockReader, TextBlocks
+from fluvial.producers.files.text_files import TextBlockReader
 from fluvial.producers.files.typed_json import TYPED_VALUE, plain_value
 
 MAX_LINE_BYTES = 64 << 20
 _BEGINNING_BYTES = 1 << 18
-# JSON in JavaScript: `window.data = [`, `const rows = {`, `export default [`, `callback({`.
-SCRIPT_PREFIX = re.compile(
-    rb"""\s*(?:(?:export\s+)?(?:(?:var|let|const)\s+)?[A-Za-z_$][\w$.\[\]"']*\s*[=(]|export\s+default)\s*(?=\[\s*[{\]]|\{\s*")"""
-)
 _LONG_NUMBER = re.compile(rb"[\d.]{%d}" % (EXACT_DIGITS + 1))
 # The numbers whose text `parse_float` keeps: long ones, tiny ones, and those that end with a zero or an exponent.
 _WRITTEN_NUMBER = re.compile(rb"\d(?:[\d.]{%d}|\.0000|(?:\.\d*0|[eE][+-]?\d+)\s*[,}\]])" % EXACT_DIGITS)
-_SCRIPT_END = re.compile(rb"[);\s]+")
 
 
 class JsonRecords:
@@ -40,31 +34,20 @@ class JsonRecords:
         self._encoding = encoding
         self.notes: list[str] = []
         beginning = next(iter(TextBlockReader(file, _BEGINNING_BYTES, encoding)), b"")
-        prefix = SCRIPT_PREFIX.match(beginning)
-        self._prefix = prefix[0] if prefix else b""
-        self._by_line = not (prefix or _is_array(beginning) or _is_spread(beginning))
+        self._by_line = not (_is_array(beginning) or _is_spread(beginning))
         self._typed = TYPED_VALUE.search(beginning) is not None
-        self._table: list[Record] | None = None
-        if _TABLE.match(beginning) and file.size <= MAX_LINE_BYTES:
-            self._table = _table_rows(b"".join(TextBlockReader(file, 1 << 20, encoding)))
-        if self._table:
-            self.notes.append("one JSON object with a table, whose rows are read")
-        elif prefix:
-            self.notes.append(f"the JSON after `{_text(self._prefix).strip()}` is read")
-        elif not self._by_line:
+        if not self._by_line:
             self.notes.append("a JSON array or objects that are not one per line")
         if self._typed:
             self.notes.append('values with a type, such as {"$numberInt": "1"}, are read as plain values')
 
     def __call__(self, size: int) -> Iterator[RecordBatch]:
         """Yield batches of about ``size`` bytes. A record that is incomplete because the file is damaged is omitted."""
-        blocks: TextBlocks = (
-            _Rows(self._table, self._file.size) if self._table else TextBlockReader(self._file, size, self._encoding)
-        )
-        split = _split_lines if self._by_line or self._table else _split_values
-        rest, line = b"", 1 + self._prefix.count(b"\n")
+        blocks = TextBlockReader(self._file, size, self._encoding)
+        split = _split_lines if self._by_line else _split_values
+        rest, line = b"", 1
         stream = iter(blocks)
-        block = next(stream, b"").removeprefix(self._prefix)
+        block = next(stream, b"")
         is_array, ending = not self._by_line and block.lstrip().startswith(b"["), b""
         while block:
             ending = block.rstrip()[-1:] or ending
@@ -90,7 +73,7 @@ class JsonRecords:
             if not isinstance(parsed, InvalidRow):
                 records.append(parsed)
                 origins.append(i)
-            elif raw.strip() and not (self._prefix and _SCRIPT_END.fullmatch(raw)):
+            elif raw.strip():
                 rejected.append(RejectedLine(lines[i], parsed.reason, _text(raw), fault=parsed))
         return RecordBatch(
             records,
@@ -134,73 +117,15 @@ def _load_json(raw: bytes) -> Any:
         return load_json(raw, _PLAIN_DECODER)
 
 
-# pandas writes {"time": {"0": …}} or {"columns": […], "index": […], "data": [[…]]}, InfluxDB {"results": [{"series": […]}]}.
-# Others write only a list of rows.
-_TABLE = re.compile(rb'\s*\{\s*"([^"]*"\s*:\s*\{\s*"\d[^"]*"|(columns|fields|results)"\s*:\s*\[)|\s*\[\s*\[')
-
-
-def _table_rows(text: bytes) -> list[dict[str, Any]] | None:
-    """Return the rows of a table in one object, or None if the object is something else."""
-    try:
-        table = json.loads(text, parse_float=parse_float)
-        if isinstance(table, list):
-            has_names = all(isinstance(cell, str) and not cell[:1].isdecimal() for cell in table[0])
-            names = table[0] if has_names else [f"column {i + 1}" for i in range(len(table[0]))]
-            return _named_rows(names, table[has_names:])
-        if "columns" in table and "index" in table:
-            return _named_rows(table["columns"], table["data"], index=table["index"])
-        if table.keys() in ({"columns", "data"}, {"fields", "data"}):
-            return _named_rows(table.get("columns") or table["fields"], table["data"])
-        if "results" in table:
-            series = [s for result in table["results"] for s in result.get("series", ())]
-            return [
-                {"name": s.get("name"), **s.get("tags", {}), **row}
-                for s in series
-                for row in _named_rows(s["columns"], s["values"])
-            ]
-        rows = {key: {"index": key} for column in table.values() for key in column}
-        for name, column in table.items():
-            for key, value in column.items():
-                rows[key][name] = value
-        return list(rows.values())
-    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
-        return None
-
-
-def _named_rows(names: list[str], rows: list[list[Any]], index: Sequence[Any] = ()) -> list[dict[str, Any]]:
-    if not all(isinstance(row, list) for row in rows):
-        raise TypeError("the rows are no lists")
-    records = [dict(zip(names, row, strict=True)) for row in rows]
-    return [{"index": i, **row} for i, row in zip(index, records, strict=True)] if index else records
-
-
-class _Rows:
-    """Rows as NDJSON text."""
-
-    def __init__(self, rows: Sequence[dict[str, Any]], file_size: int) -> None:
-        self._rows = rows
-        self.position = file_size
-        self.damage: str | None = None
-
-    def __iter__(self) -> Iterator[bytes]:
-        for first in range(0, len(self._rows), 10_000):
-            yield b"".join(_encode_row(row) + b"\n" for row in self._rows[first : first + 10_000])
-
-
-def _encode_row(row: dict[str, Any]) -> bytes:
-    may_lose_digits = any(isinstance(value, WrittenNumber | dict | list) for value in row.values())
-    return (write_json(row) if may_lose_digits else json.dumps(row)).encode(errors="backslashreplace")
-
-
 def _split_lines(data: bytes, final: bool) -> tuple[list[bytes], Sequence[int], bytes, int]:
     """Return complete lines with their numbers from 0, the text after them, and the number of lines before it."""
-    whole, found, rest = (data.removesuffix(b"\n"), b"", b"") if final else data.rpartition(b"\n")
-    lines = whole.split(b"\n") if found or final else []
+    whole, line_end, rest = (data.removesuffix(b"\n"), b"", b"") if final else data.rpartition(b"\n")
+    lines = whole.split(b"\n") if line_end or final else []
     return lines, range(len(lines)), rest, len(lines)
 
 
 def _split_values(data: bytes, final: bool) -> tuple[list[bytes], Sequence[int], bytes, int]:
-    """Return complete objects like `_split_lines` returns lines."""
+    """Return complete objects with their first lines from 0, the text after them, and the number of lines before it."""
     start, end, line, behind, lines = split_objects(np.frombuffer(data, np.uint8), final)
     return [data[a:b] for a, b in zip(start.tolist(), end.tolist(), strict=True)], line.tolist(), data[behind:], lines
 

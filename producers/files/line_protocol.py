@@ -1,4 +1,4 @@
-"""Files in InfluxDB's line protocol. Points become the same events as at the gateway, so history and live data match."""
+"""Reads InfluxDB's line protocol. Points become the same events as at the gateway, so history and live data match."""
 
 import re
 from bisect import bisect_right

@@ -1,4 +1,4 @@
-"""Parquet and Arrow files, read in batches. Dotted paths address fields in structs and in lists of structs."""
+"""Reads Parquet and Arrow files in batches. Dotted paths address fields in structs and in lists of structs."""
 
 import json
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,4 @@
-"""Files of nested records, such as JSON and Avro. Each format supplies its records; dotted paths address their values."""
+"""Turns nested records, such as those of JSON and Avro files, into chunks of columns that dotted paths address."""
 
 import json
 from collections.abc import Callable, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""Dotted paths that address the values in nested records: ``a.b.0`` is item 0 of the list b in the object a."""
+"""Resolves dotted paths in nested records: ``a.b.0`` is item 0 of the list b in the object a."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""Rejected lines of an import: collected with their reasons, written to a file, and counted."""
+"""Collects the rejected lines of an import with their reasons, writes them to a file, and counts them."""
 
 import json
 from collections import Counter

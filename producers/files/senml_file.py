@@ -1,4 +1,4 @@
-"""Files with SenML packs in JSON. Records become the same readings as at the gateway, so history and live data match."""
+"""Reads SenML packs in JSON. Records become the same readings as at the gateway, so history and live data match."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Tables with a group of columns per sensor: "hall temp", "hall hum", "cellar temp", "cellar hum"."""
+"""Reads tables that have a group of columns for each sensor, such as "hall temp", "hall hum" and "cellar temp"."""
 
 import re
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,4 @@
-"""The interface of file readers: a file is read in chunks of rows, with the requested columns only."""
+"""Defines what all file readers offer: they read a file in chunks of rows, with only the requested columns."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""Spreadsheets: a sheet is read as CSV text, so its header, units, dates and numbers follow the same rules."""
+"""Reads a sheet of a spreadsheet as CSV text, so that its header, units, dates and numbers follow the same rules."""
 
 import csv
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -87,7 +87,7 @@ def _continues(source: CsvFile, rows: Iterable[Sequence[Any]]) -> bool:
     )
 
 
-def open_html_table(file: InputFile, encoding: str | None, header_line: int | None, notes: Sequence[str]) -> CsvFile:
+def open_html_table(file: InputFile, encoding: str | None, header_line: int | None) -> CsvFile:
     """Open the largest table of an HTML page or of Excel's XML format of 2003. Web portals export both as ".xls".
 
     Raises:
@@ -111,7 +111,7 @@ def open_html_table(file: InputFile, encoding: str | None, header_line: int | No
         ",",
         header_line=header_line,
         blocks=lambda size: _SheetBlocks(lambda: cells, len(cells), size, file.size, "."),
-        notes=(*notes, note),
+        notes=(note,),
     )
     if any(table is not rows and _continues(source, table) for table in parser.tables):
         raise ImportFileError(

@@ -1,4 +1,4 @@
-"""Which columns of files belong to the columns of a SQL table, and which symbols their numbers have."""
+"""Matches the columns of files with the columns of a SQL table, and finds the currency signs of their numbers."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,4 @@
-"""Cells whose value depends on how the file has written them: numbers of JSON as texts, and bytes in CSV."""
+"""Converts cells whose value depends on how the file has written them: numbers of JSON as texts, and bytes in CSV."""
 
 import re
 from collections.abc import Collection, Sequence

@@ -94,7 +94,7 @@ class LiveMessages:
         column = next(field for field in validator.fields if field.name == time_field)
         timeless, implausible = [], []
         for position, event in enumerate(events):
-            if not isinstance(event, dict) or any(name in event for name in column.former_names):
+            if not isinstance(event, dict) or any(name in event for name in column.old_names):
                 continue
             if (own_time := event.get(time_field)) is None:
                 timeless += [position] if column.sql_default is None else []

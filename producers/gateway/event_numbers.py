@@ -1,4 +1,4 @@
-"""The header with which a sender numbers the events of a request, so that it may send them again in other batches. Pure."""
+"""Reads the header with which a sender numbers its events, so that it may send them again in other batches."""
 
 import re
 from dataclasses import dataclass

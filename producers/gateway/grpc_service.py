@@ -226,7 +226,7 @@ def _identify_request(request: Any, context: Any) -> RequestId | None:
 
 
 def _identify_stream_batch(request: Any, context: Any) -> RequestId | None:
-    """Like `_identify_request`. All batches of a stream have the same key, so their own ids tell them apart."""
+    """Identify a batch of a stream. All of its batches have the same key, so their own ids tell them apart."""
     request_id = _identify_request(request, context)
     if request_id is not None and not request.batch_id:
         raise BatchRejectedError(

@@ -29,7 +29,7 @@ from fluvial.producers.convert.json_scanner import (
 from fluvial.producers.convert.sql_columns import convert_field, fill_default
 from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.convert.values import fill_nulls
-from fluvial.producers.event_topics import EventField, Kind, map_former_names
+from fluvial.producers.event_topics import EventField, Kind, map_old_names
 from fluvial.producers.files.rejections import InvalidRows
 
 # Arrow's strings have offsets of 32 bits.
@@ -57,9 +57,9 @@ class JsonLinesReader:
 
     def __init__(self, fields: Sequence[EventField], *, is_closed: bool = True) -> None:
         self._fields = fields
-        # No type is usual under a former name.
+        # No type is usual under a old name.
         accepted_types = {field.name: NULL | _accepted_types(field) for field in fields}
-        accepted_types |= dict.fromkeys(map_former_names(fields), 0)
+        accepted_types |= dict.fromkeys(map_old_names(fields), 0)
         self._tree = build_tree([(name,) for name in accepted_types])._replace(is_closed=is_closed)
         self._refused_types = ~np.array(list(accepted_types.values()), np.int64)
         self._has_lists = any(_accepted_types(field) & ARRAY for field in fields)

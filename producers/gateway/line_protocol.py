@@ -1,4 +1,4 @@
-"""InfluxDB's line protocol → readings, or the rows of a table. Pure.
+"""Converts InfluxDB's line protocol to sensor readings, or to the rows of a table.
 
 As readings, all tags of a point are kept, since they distinguish its series: the first tag of a list names the sensor, and the
 others are appended to its id. That includes ``site`` and ``unit``, which also have fields: tables are keyed by sensor and metric
@@ -166,7 +166,7 @@ def to_readings(points: Sequence[ParsedLine], unit_ns: int, now_ms: int, drop: R
 def to_rows(
     points: Sequence[ParsedLine], unit_ns: int, now_ms: int, rows: RowBuilder, drop: ReportDropped
 ) -> list[PlacedEvent]:
-    """Like `to_readings`, but return rows, each after the line of its first part. Their times have microseconds.
+    """Return the rows of some points, each after the line of its first part. Their times have microseconds.
 
     As in InfluxDB, lines of one series and time are parts of one row. So are lines with the same identity in the table.
     A field that is repeated begins another row.

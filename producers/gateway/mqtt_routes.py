@@ -1,4 +1,4 @@
-"""MQTT routes: from MQTT topics to event topics, and from payloads to events. Pure.
+"""Routes MQTT topics to event topics, and converts their payloads to events.
 
 They can be tested with a recorded message, without a broker, Kafka or the registry.
 """

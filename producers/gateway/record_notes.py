@@ -1,4 +1,4 @@
-"""What the gateway tells a table about each record in its headers, so that parts and retries give the right rows. Pure.
+"""Builds the headers that tell a table about each record, so that parts and retries give the right rows.
 
 A record needs a retry id unless the table's identity recognises its copies. The id follows from the event, if its format says
 what identifies it, or else from the sender's idempotency key. All gateways compute the same one, so they share no state.

@@ -7,6 +7,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from threading import Lock
 from typing import Any
 
 import numpy as np
@@ -41,7 +42,6 @@ from fluvial.producers.convert.privacy import (
     check_private_fields,
     topic_privacy_rules,
 )
-from fluvial.producers.convert.receipt_times import ReceiptTimes
 from fluvial.producers.convert.sql_columns import mark_violations
 from fluvial.producers.convert.times import NO_ZONE
 from fluvial.producers.convert.usual_values import warm_up_usual_values
@@ -67,6 +67,34 @@ SAMPLE_MS = 1_000_000_000_000
 UNSET_CLOCK_MS = range(-86_400_000, 365 * 86_400_000)
 UNSET_CLOCK = "in 1970, so the clock of the device is not set; publish events of that time with `fluvial import`"
 SAMPLES = {"text": "x", "number": 0.5, "integer": 1, "time": SAMPLE_MS, "texts": ["x"], "numbers": [0.5]}
+# If the last time is further ahead, the clock has been set back.
+_MAX_LEAD_US = 1_000_000
+
+
+class ReceiptTimes:
+    """Gives the time of receipt to events whose device has no clock. Thread-safe.
+
+    Each event of a table gets another microsecond, so the events keep their order, and an identity with the time keeps them all.
+    """
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._next_us = 0
+
+    def take(self, received_ms: int, count: int = 1) -> int:
+        """Return the first of some consecutive epoch microseconds."""
+        received_us = 1_000 * received_ms
+        with self._lock:
+            first_us = self._next_us if 0 < self._next_us - received_us < _MAX_LEAD_US else received_us
+            self._next_us = first_us + count
+        return first_us
+
+    def fill(self, times: Longs, received_ms: int) -> Longs:
+        """Return a column of microseconds without nulls."""
+        rows = (~times.valid).nonzero()[0]
+        values = times.values.copy()
+        values[rows] = self.take(received_ms, len(rows)) + np.arange(len(rows))
+        return Longs(values, np.ones(len(values), np.bool_))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Rows of a file or a topic, in the one form from which keys and views are chosen."""
+"""Holds the rows of a file or a topic in the one form from which keys and views are chosen."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

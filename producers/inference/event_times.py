@@ -1,9 +1,14 @@
-"""Which numbers are times, and which of several times is that of the event."""
+"""Decides which texts and numbers are times, and which of several times is the one at which an event happened."""
+
+from datetime import UTC
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.files.column_names import (
     OTHER_TIME,
     TIME_NAME,
@@ -12,6 +17,7 @@ from fluvial.producers.files.column_names import (
     is_measure_name,
     is_time_name,
 )
+from fluvial.producers.files.rejections import Cause, InvalidRows
 from fluvial.producers.inference.vocabulary import (
     COUNTED_WORDS,
     CUMULATIVE_WORDS,
@@ -23,6 +29,21 @@ from fluvial.producers.inference.vocabulary import (
 
 # The years 2000 to 2039, in seconds.
 _EARLIEST, _LATEST = 946_684_800, 2_208_988_800
+
+
+def parse_times(texts: pa.Array, time_format: str | None) -> tuple[I64, Mask]:
+    """Return the epoch milliseconds of each text, and whether it is a time. Local times are read as UTC."""
+    invalid = InvalidRows(len(texts))
+    times = times_from_text(spans_from_arrow(texts), 1_000, TimeRules(UTC, time_format=time_format), invalid, "")
+    is_time = times.valid & invalid.good
+    return np.where(is_time, times.values, 0), is_time
+
+
+def is_local(texts: pa.Array, time_format: str) -> bool:
+    """Whether any of some texts is a time without a zone."""
+    invalid = InvalidRows(len(texts))
+    times_from_text(spans_from_arrow(texts), 1_000, TimeRules(time_format=time_format), invalid, "")
+    return invalid.has_cause(Cause.NO_ZONE)
 
 
 def may_be_epochs(path: str, numbers: pa.Array) -> bool:

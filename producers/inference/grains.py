@@ -1,4 +1,4 @@
-"""The length of the time buckets of a first view."""
+"""Chooses the length of the time buckets of a first view."""
 
 from collections.abc import Sequence
 from datetime import tzinfo

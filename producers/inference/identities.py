@@ -1,4 +1,4 @@
-"""The columns by which a repeated event is recognised.
+"""Chooses the columns by which a repeated event is recognised.
 
 An identity that is wrong drops events. So being unique in the rows is not enough: the columns must also be a natural
 identity, which later events will not share either. That is the id of an event, or the source and time of a reading.

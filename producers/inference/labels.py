@@ -1,4 +1,4 @@
-"""Which columns name the source of the rows, divide them into groups, or make a good record key.
+"""Finds the columns that name the source of the rows, divide them into groups, or make a good record key.
 
 A label is a column of names or codes. The source is the label of what sends a series of rows, such as a sensor.
 """
@@ -98,7 +98,7 @@ def list_dividers(
         names_metric = is_nameless and has_name(label.path, names.METRIC) and recurs(label)
         names_unit = has_name(label.path, names.UNIT) or find_subject(label.path) == "currency"
         may_divide = names_unit or (is_nameless and words_of(label.path) in ("name", "type"))
-        if names_metric or (may_divide and _divides(label, [*groups, *dividers])):
+        if names_metric or (may_divide and divides(label, [*groups, *dividers])):
             dividers.append(label)
     return dividers
 
@@ -132,15 +132,16 @@ def _is_label(column: SampledColumn) -> bool:
 
 def _may_be_count(column: SampledColumn) -> bool:
     """Whether numbers may be counted or measured, although their name resembles that of an id or a place."""
-    words = list_words(column.path)
+    # In ``items.room``, the name of the list does not make a count of the room.
+    own_name = column.path.rstrip(".").rpartition(".")[2]
+    path = own_name if find_subject(own_name) in DEVICES | PLACES else column.path
+    words = list_words(path)
     if not words or words[-1] in ("id", "code", "key"):
         return False
-    is_counted = mentions(column.path, COUNT_WORDS | COUNTED_WORDS) or (
-        len(words) > 1 and words[0] in ("num", "number")
-    )
-    if is_counted or is_measure_name(column.path):
+    is_counted = mentions(path, COUNT_WORDS | COUNTED_WORDS) or (len(words) > 1 and words[0] in ("num", "number"))
+    if is_counted or is_measure_name(path):
         return True
-    subject = find_subject(column.path)
+    subject = find_subject(path)
     if words[-1] not in NUMBER_SUFFIXES or subject in DEVICES | PLACES or column.is_unique:
         return False
     return subject not in SUBJECTS or words[-1] == "num" or bool((column.read_numbers() == 0).any())
@@ -175,7 +176,7 @@ def _find_address(source: SampledColumn, labels: Sequence[SampledColumn], times_
     reading_count = count_groups([source.codes, times_ms], row_count)
     for label in labels:
         # A device can change its channel or place, but not its model.
-        if find_subject(label.path) == "model" and _divides(label, [source]):
+        if find_subject(label.path) == "model" and divides(label, [source]):
             return [label]
         is_address = has_name(label.path, names.ADDRESS) or names_device(label) or _names_place(label)
         if not is_address or count_groups([source.codes, label.codes, times_ms], row_count) == reading_count:
@@ -185,7 +186,8 @@ def _find_address(source: SampledColumn, labels: Sequence[SampledColumn], times_
     return []
 
 
-def _divides(label: SampledColumn, groups: Sequence[SampledColumn]) -> bool:
+def divides(label: SampledColumn, groups: Sequence[SampledColumn]) -> bool:
+    """Whether a label splits some of the groups that other labels form, without giving each row a group of its own."""
     codes = [group.codes for group in groups]
     row_count = len(label.codes)
     return not label.is_unique and count_groups([*codes, label.codes], row_count) > count_groups(codes, row_count)

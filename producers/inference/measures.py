@@ -1,4 +1,4 @@
-"""Which column is the main measure of a table, and how its values may be aggregated."""
+"""Chooses the main measure of a table, and decides how its values may be aggregated."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -59,8 +59,8 @@ class EventTimes:
     """The time of each row.
 
     Attributes:
-        name: that of their column.
-        milliseconds: since 1970. Times without a zone are read as UTC.
+        name: the name of their column.
+        milliseconds: the times since 1970. Times without a zone are read as UTC.
         is_arrival: whether they are Kafka's timestamps, of which a repeated event gets a new one.
     """
 

@@ -1,4 +1,4 @@
-"""Steps between the consecutive rows of a series, such as the readings of one sensor."""
+"""Computes the steps between the consecutive rows of a series, such as the readings of one sensor."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

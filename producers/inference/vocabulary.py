@@ -1,4 +1,4 @@
-"""Words in the names of columns that tell what a first view should do with them."""
+"""Lists the words in the names of columns that tell what a first view should do with them."""
 
 from fluvial.producers.files.column_names import AMOUNT_WORDS, remove_accents, split_words
 

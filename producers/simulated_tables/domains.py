@@ -23,8 +23,8 @@ class Domain:
     """What the columns share that have the same name, or that a view joins.
 
     Attributes:
-        name: that of one of the columns, such as ``customer_id``.
-        texts: those with which views and checks compare the columns.
+        name: the name of one of the columns, such as ``customer_id``.
+        texts: the texts with which views and checks compare the columns.
         allowed_texts: the only ones that a ``CHECK (… IN …)`` allows, if there is one.
         ids: the numbers that fit into all the columns.
     """

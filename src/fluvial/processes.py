@@ -1,11 +1,10 @@
-"""Processes of this machine, and the ports on which they listen."""
+"""Identifies the processes of this machine, and finds out which of them listens on a port."""
 
 import errno
 import os
-import shutil
 import socket
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,13 +12,11 @@ from pathlib import Path
 from fluvial.errors import ClusterError
 
 _PROC = Path("/proc")
-# The state of a socket in /proc/net/tcp.
-_LISTENING = "0A"
 
 
 @dataclass(frozen=True)
 class ProcessId:
-    """A process; the opaque ``started`` distinguishes it from later ones with the same pid, also after a reboot."""
+    """Identifies a process. The text ``started`` tells it from later ones with the same pid, also after a reboot."""
 
     pid: int
     started: str
@@ -85,63 +82,36 @@ def is_used_by_another(host: str, port: int, owner: ProcessId | None) -> bool:
         return False
     if owner is None:
         return True
+    import psutil  # only here, because every command imports this module
+
     try:
-        return not _is_group_listening(owner.pid, port)
-    except PermissionError:  # as for a program with capabilities
+        # The whole group counts, because ``java`` can be a script that starts the JVM as its child.
+        return not any(_is_listening(pid, port) for pid in psutil.pids() if _is_in_group(pid, owner.pid))
+    except psutil.AccessDenied:  # as for a program with capabilities
         return False
 
 
 def describe_listener(port: int) -> str:
     """Describe the process that listens on a port, for a message."""
-    sockets = _list_listening_sockets(port)
-    for pid in _list_pids() if sockets else ():
-        with suppress(OSError):
-            if not sockets.isdisjoint(_list_open_files(pid)):
-                command = (_PROC / str(pid) / "comm").read_text().strip()
-                return f"pid {pid} ({command})"
+    import psutil
+
+    with suppress(psutil.Error):  # macOS only shows the sockets of all processes to root
+        for connection in psutil.net_connections("tcp"):
+            if connection.pid and connection.status == psutil.CONN_LISTEN and connection.laddr[1:] == (port,):
+                return f"pid {connection.pid} ({psutil.Process(connection.pid).name()})"
     return "another process"
 
 
-def _is_group_listening(group: int, port: int) -> bool:
-    """The whole group counts, because ``java`` can be a script that starts the JVM as its child."""
-    if not (_PROC / "net" / "tcp").exists():
-        return _ask_lsof(group, port)
-    sockets = _list_listening_sockets(port)
-    for pid in _list_pids():
-        with suppress(ProcessLookupError, FileNotFoundError):
-            if os.getpgid(pid) == group and not sockets.isdisjoint(_list_open_files(pid)):
-                return True
+def _is_in_group(pid: int, group: int) -> bool:
+    with suppress(OSError):
+        return os.getpgid(pid) == group
     return False
 
 
-def _ask_lsof(group: int, port: int) -> bool:
-    """Return whether a process group listens on a port; True without lsof."""
-    program = shutil.which("lsof") or shutil.which("/usr/sbin/lsof")
-    if program is None:
-        return True
-    command = [program, "-nPt", "-a", "-g", str(group), f"-iTCP:{port}", "-sTCP:LISTEN"]
-    return bool(subprocess.run(command, capture_output=True, check=False).stdout)  # noqa: S603 -- ints, and no shell
+def _is_listening(pid: int, port: int) -> bool:
+    import psutil
 
-
-def _list_listening_sockets(port: int) -> set[str]:
-    """Return their names among the open files of processes."""
-    sockets = set()
-    for table in filter(Path.exists, (_PROC / "net" / "tcp", _PROC / "net" / "tcp6")):
-        for line in table.read_text().splitlines()[1:]:
-            fields = line.split()
-            address = fields[1]
-            state = fields[3]
-            inode = fields[9]
-            if state == _LISTENING and address.endswith(f":{port:04X}"):
-                sockets.add(f"socket:[{inode}]")
-    return sockets
-
-
-def _list_pids() -> list[int]:
-    return [int(folder.name) for folder in _PROC.iterdir() if folder.name.isdigit()]
-
-
-def _list_open_files(pid: int) -> Iterator[str]:
-    for link in (_PROC / str(pid) / "fd").iterdir():
-        with suppress(FileNotFoundError):  # it was just closed
-            yield link.readlink().name
+    with suppress(psutil.NoSuchProcess):
+        connections = psutil.Process(pid).net_connections("tcp")
+        return any(one.status == psutil.CONN_LISTEN and one.laddr[1:] == (port,) for one in connections)
+    return False

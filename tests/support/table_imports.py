@@ -17,7 +17,8 @@ from fluvial.producers.files.checks import check_beginnings
 from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
-from fluvial.producers.files.suggest.tables import FileTable, infer_table
+from fluvial.producers.inference.files.tables import infer_table
+from fluvial.producers.inference.statements import InferredTable
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from support.importing import open_source
@@ -67,7 +68,7 @@ def import_table(table: SqlTable, path: Path, options: str = "") -> Imported:
     return Imported(rows, reasons, "\n".join(notes.finish()))
 
 
-def infer_and_import(path: Path) -> tuple[FileTable, Imported]:
+def infer_and_import(path: Path) -> tuple[InferredTable, Imported]:
     """Import a file as suggested. No line may be rejected."""
     inferred = infer_table("sales", [open_source(path)], ImportRequest())
     imported = import_table(inferred.table, path, " ".join(inferred.options))

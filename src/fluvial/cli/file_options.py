@@ -41,7 +41,7 @@ SheetOption = Annotated[str | None, typer.Option(help="Sheet of a spreadsheet. [
 DelimiterOption = Annotated[
     str | None, typer.Option(callback=_check_delimiter, help="Separator of a CSV file. [default: detected]")
 ]
-EncodingOption = Annotated[str | None, typer.Option(help="Encoding of a text file, e.g. cp1250. [default: detected]")]
+EncodingOption = Annotated[str | None, typer.Option(help="Encoding of a text file, e.g. cp1252. [default: Unicode]")]
 HeaderLineOption = Annotated[int | None, typer.Option(min=1, help="Line of the column names. [default: detected]")]
 
 

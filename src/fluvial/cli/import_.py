@@ -233,7 +233,7 @@ def import_(
         # A name with dots is more likely a misspelt topic than a new table.
         is_new_table = topic.isidentifier() and catalog.kafka.topic(topic) not in catalog.event_topics
         if event is None and is_new_table and not names_archive(files):
-            from fluvial.producers.files.suggest.tables import suggest_table
+            from fluvial.producers.inference.files.tables import suggest_table
 
             sources = open_sources(input_files(paths, member), options)
             e.hint += suggest_table(topic, sources, request)
@@ -321,7 +321,10 @@ def _protect_import(settings: "Settings", catalog: "Catalog", topic: str) -> str
 
 
 def _protect_replacement(settings: "Settings", table: "SqlTable", consent: Consent) -> str:
-    """Like `_protect_import`. The former values are lost, so without a way back it ends the command unless the user agrees."""
+    """Print the way back from an import with --replace, and return the id for its records.
+
+    The replaced values are lost, so without a way back the command ends unless the user agrees.
+    """
     from fluvial.operations.backups.protected_writes import protect_write
 
     if table.arrival_time:
@@ -351,20 +354,19 @@ def _suggest(
     options: "FileOptions",
     request: "ImportRequest",
 ) -> None:
-    """Add complete commands to the hint of an import without any mapping, if the data suggest some.
+    """Add a complete command to the hint of an import without any mapping, if the data suggest one.
 
     Raises:
         ImportFileError: the files have a problem that no mapping solves.
     """
-    from fluvial.cli.import_view import suggestion_text
     from fluvial.operations.imports.importing import import_plan
     from fluvial.producers.files.import_plan import EVENT_TIME, METRIC, SENSOR_ID, VALUE
-    from fluvial.producers.files.suggest.commands import suggest_options
+    from fluvial.producers.inference.files.readings import suggest_readings
 
     if not {SENSOR_ID, EVENT_TIME, METRIC, VALUE} <= {field["name"] for field in into.schema["fields"]}:
         return
-    if suggestions := suggest_options(files, options, request, partial(import_plan, into)):
-        error.hint = f"{suggestion_text(command, suggestions)}\n\nOr {error.hint}"
+    if suggestion := suggest_readings(command, files, options, request, partial(import_plan, into)):
+        error.hint = f"{suggestion}\n\nOr {error.hint}"
 
 
 def parse_pairs(option: str, texts: Sequence[str]) -> dict[str, str]:

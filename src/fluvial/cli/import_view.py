@@ -1,10 +1,9 @@
-"""The output of ``fluvial import``: sample events, series and suggested commands."""
+"""The output of ``fluvial import``: sample events and series."""
 
 import json
 import re
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.formats.avro.sql_arrow import sql_array
@@ -15,23 +14,8 @@ from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.events import EventRows
 from fluvial.producers.files.importing import ImportedSeries
 
-if TYPE_CHECKING:
-    from fluvial.producers.files.suggest.commands import ImportSuggestion
-
 MAX_WIDTH = 40
 MAX_SERIES = 20
-
-
-def suggestion_text(command: Sequence[str], suggestions: Sequence["ImportSuggestion"]) -> str:
-    """Return the suggested commands, each with what to check. Remarks that apply to all of them come last."""
-    shared = [remark for remark in suggestions[0].remarks if all(remark in s.remarks for s in suggestions)]
-    alone = len(suggestions) == 1
-    paragraphs = ["check this suggestion:" if alone else "choose one of these alternatives; the data do not decide:"]
-    for suggestion in suggestions:
-        condition = [] if alone else [f"If {', and '.join(suggestion.conditions)}:"]
-        lines = [*map(_printable, condition), shlex.join([*command, *suggestion.options, "--dry-run"])]
-        paragraphs.append("\n".join([*lines, *(_printable(r) for r in suggestion.remarks if r not in shared)]))
-    return "\n\n".join([*paragraphs, *(["\n".join(map(_printable, shared))] if shared else [])])
 
 
 def series_lines(series: Sequence[ImportedSeries], per_second: int) -> Iterator[str]:

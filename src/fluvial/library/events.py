@@ -20,7 +20,7 @@ from fluvial.producers.convert.unknown_fields import (
     TABLE_ADVICE,
 )
 from fluvial.producers.convert.written_values import UnparsedEvent
-from fluvial.producers.event_topics import EventField, event_fields, ignores_unknown_fields, map_former_names
+from fluvial.producers.event_topics import EventField, event_fields, ignores_unknown_fields, map_old_names
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.validation import (
     EventValidator,
@@ -137,7 +137,7 @@ def read_table(
         InvalidEventsError: a column is no field of the event.
     """
     names = [field.name for field in fields]
-    for old_name, name in map_former_names(fields).items():
+    for old_name, name in map_old_names(fields).items():
         if old_name in table.column_names and name not in table.column_names:
             table = table.rename_columns({old_name: name})
     # pandas adds its index as a column, unless that is a plain range.

@@ -1,4 +1,4 @@
-"""Reads and merges the sources of settings."""
+"""Merges the settings from the local cluster, fluvial.toml, the environment and the command line, and validates them."""
 
 import json
 import os

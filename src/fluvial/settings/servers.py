@@ -151,7 +151,7 @@ class KafkaSettings(ServerSection):
         return self.find_chosen_partitions(topic) or self.partitions
 
     def find_chosen_partitions(self, topic: str) -> int | None:
-        """Like `partitions_of`, but return None if the user has set no number for the topic."""
+        """Return the number of partitions that the user has set for a topic, or None."""
         for pattern, count in _partition_overrides(self.topic_partitions):
             if fnmatchcase(topic, self.topic(pattern)):
                 return count

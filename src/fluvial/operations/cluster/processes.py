@@ -1,4 +1,4 @@
-"""Child processes that outlive their parent, and the relevant lines of their logs.
+"""Starts and stops child processes that outlive their parent, and quotes the relevant lines of their logs.
 
 A process is identified by pid and start time, so a reused pid is never signalled.
 """
@@ -84,11 +84,12 @@ def wait_gone(processes: Sequence[ProcessId], timeout_seconds: float) -> list[Pr
 
 def memory_mb(process: ProcessId) -> float | None:
     """Return the resident memory in MiB, None if unknown."""
+    import psutil  # only here, because most commands import this module
+
     try:
-        pages = int((Path("/proc") / str(process.pid) / "statm").read_text().split()[1])
-    except OSError, ValueError, IndexError:
+        return float(psutil.Process(process.pid).memory_info().rss) / 2**20
+    except psutil.Error:
         return None
-    return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
 def relevant_lines(text: str, limit: int = QUOTED_LINES) -> list[str]:

@@ -13,7 +13,7 @@ from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.base.transport.registry import open_registry
 from fluvial.errors import FluvialError
-from fluvial.operations.imports.former_rows import FormerRows
+from fluvial.operations.imports.prior_rows import PriorRows
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader
@@ -94,7 +94,7 @@ class ConflictCheck:
             if not any(admin.end_offsets(partitions_of(admin.partition_counts([topic]))).values()):
                 self._table = None
         self._readers = ExitStack()
-        self._former_rows: FormerRows | None = None
+        self._prior_rows: PriorRows | None = None
         self._batches: list[tuple[Spans, Spans]] = []
         self._checked_count = 0
         self._is_complete = True
@@ -102,7 +102,7 @@ class ConflictCheck:
     def __enter__(self) -> Self:
         if self._table is not None:
             reader = partial(StoredTableReader, self._settings, self._catalog, self._table.name)
-            self._former_rows = FormerRows(lambda: self._readers.enter_context(reader()))
+            self._prior_rows = PriorRows(lambda: self._readers.enter_context(reader()))
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -110,7 +110,7 @@ class ConflictCheck:
 
     def add(self, keys: Spans, values: Spans) -> None:
         """Note the next published records."""
-        if self._former_rows is None:
+        if self._prior_rows is None:
             return
         if self._checked_count < MAX_CHECKED_EVENTS:
             self._batches.append((keys, values))
@@ -120,15 +120,15 @@ class ConflictCheck:
 
     def finish(self) -> ConflictReport:
         """Return the result. An import must work without access to the stored table, so then there is only a note."""
-        if self._table is None or self._former_rows is None or not self._batches:
+        if self._table is None or self._prior_rows is None or not self._batches:
             return ConflictReport()
         name = self._table.name
-        if self._former_rows.unstored_records > MAX_CHECKED_EVENTS:
+        if self._prior_rows.unstored_records > MAX_CHECKED_EVENTS:
             return ConflictReport(0, (f"{name} is too far behind to compare the events with it. {_ADVICE}",))
         try:
             with open_registry(self._settings.registry) as registry:
                 decoder = Decoder(self._catalog.schema_of(self._table.topic), registry)
-                partitions = self._former_rows.read_partitions()
+                partitions = self._prior_rows.read_partitions()
                 ignored_rows, conflicts = predict_effects(partitions, self._batches, decoder, stores=False)
         except FluvialError as error:
             return ConflictReport(0, (f"cannot compare the events with {name}: {error.message}. {_ADVICE}",))

@@ -1,15 +1,20 @@
-"""``fluvial import`` as a process: the topic's event and schema, and the check for events that workers would reject."""
+"""Runs ``fluvial import`` and its dry run: it connects to the servers, and rejects events that workers would refuse."""
 
 import asyncio
 import os
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import numpy as np
+
 from fluvial.base.formats.avro.encoder import Encoder
+from fluvial.base.formats.avro.sql_types import RECORD_TIME
 from fluvial.base.formats.avro.tables import TableRules
+from fluvial.base.formats.columnar.columns import longs
+from fluvial.base.formats.columnar.records import Column, EventColumns, RecordColumns, Spans
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.connection import accepts_connections
 from fluvial.base.transport.outgoing import Headers
@@ -19,7 +24,6 @@ from fluvial.base.transport.row_headers import ALL_NULLS, REPLACE_HEADER, UNSTAT
 from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.errors import FluvialError
 from fluvial.operations.imports.conflicts import ConflictCheck
-from fluvial.operations.imports.event_check import ImportCheck
 from fluvial.operations.imports.horizon_check import HorizonCheck, may_have_horizon
 from fluvial.producers.convert.named_fields import METRIC, SENSOR_ID, VALUE, RowBuilder
 from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys, topic_privacy_rules
@@ -46,11 +50,36 @@ from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.kafka_clock import broker_clock, clock_from, read_newest_timestamp
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.views.deployment.current_horizons import read_current_horizons
 from fluvial.stream_apps.views.messages.write_headers import build_write_headers
+from fluvial.stream_apps.worker.validation import AHEAD_OF_TIME, validate_records
 
 # For the events of a dry run, which are not published.
 NO_SCHEMA_ID = 0
+
+
+class ImportCheck:
+    """Checks the events of an import into one topic with the worker's own rules."""
+
+    def __init__(self, plan: TopicPlan, *, max_ahead_ms: int, clock_ms: Callable[[], int]) -> None:
+        """``clock_ms`` is the clock with which Kafka will timestamp the records."""
+        self._plan = plan
+        self._max_ahead_ms = max_ahead_ms
+        self._clock_ms = clock_ms
+
+    def rejections(self, keys: Spans, values: Spans, columns: Mapping[str, Column]) -> Sequence[tuple[int, str]]:
+        """Return the rows that the worker would reject, with the reasons."""
+        n = len(keys)
+        if not n:
+            return []
+        offset = np.arange(n)
+        now = np.full(n, self._clock_ms())
+        records = RecordColumns(self._plan.topic, 0, offset, now, keys, values, np.zeros(n, np.int64), n)
+        events = EventColumns({**columns, RECORD_TIME: longs(now)}, np.ones(n, np.bool_), ())
+        _, errors = validate_records(records, events, self._plan, max_ahead_ms=self._max_ahead_ms)
+        ahead = f"{self._plan.event_time}: more than {self._max_ahead_ms / 1000:g} s ahead of Kafka's clock"
+        return [(e.row, ahead if e.error_type == AHEAD_OF_TIME else e.message) for e in errors]
 
 
 @dataclass(frozen=True, slots=True)

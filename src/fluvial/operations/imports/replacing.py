@@ -1,4 +1,4 @@
-"""What ``fluvial import --replace`` needs of its table and its files."""
+"""Checks that a table and some files are fit for ``fluvial import --replace``."""
 
 from collections.abc import Sequence
 

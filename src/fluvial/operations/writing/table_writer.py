@@ -22,9 +22,9 @@ from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.errors import FluvialError, PublishError
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.operations.imports.conflicts import predict_effects
-from fluvial.operations.imports.former_rows import FormerRows
 from fluvial.operations.imports.horizon_check import HorizonCheck, can_expire
 from fluvial.operations.imports.importing import build_worker_check
+from fluvial.operations.imports.prior_rows import PriorRows
 from fluvial.operations.writing.ignored_rows import explain_ignored_rows, may_ignore_rows
 from fluvial.operations.writing.rows import compute_inserted_rows, find_deleted_events, find_deletions
 from fluvial.operations.writing.scripts import Delete, Insert
@@ -127,10 +127,10 @@ class TableWriter:
             rows = find_deletions(statement, self._open_database(), options, self._settings.clients.now_ms())
             destination = replace(destination, privacy=NO_PRIVACY_RULES)  # a stored key is a pseudonym already
         may_be_late = isinstance(statement, Insert) and can_expire(statement.table)
-        former_rows = FormerRows(destination.open_reader) if may_be_late or may_ignore_rows(statement) else None
+        prior_rows = PriorRows(destination.open_reader) if may_be_late or may_ignore_rows(statement) else None
         horizon_check = None
-        if may_be_late and former_rows is not None and former_rows.may_have_horizon:
-            read_horizons = former_rows.read_present_horizons
+        if may_be_late and prior_rows is not None and prior_rows.may_have_horizon:
+            read_horizons = prior_rows.read_present_horizons
             horizon_check = HorizonCheck(
                 self._catalog, statement.table, destination.check, read_horizons, self._settings.clients.now_ms
             )
@@ -140,7 +140,7 @@ class TableWriter:
         if not batches:
             return WriteResult(0)
         self._runner.run(self._publish(topic, batches, _find_resets(statement, rows), self._protect(statement)))
-        result = _predict_result(statement, former_rows, batches, destination.decoder)
+        result = _predict_result(statement, prior_rows, batches, destination.decoder)
         if horizon_check is None:
             return result
         return WriteResult(result.rows, (*result.warnings, *horizon_check.list_notes()))
@@ -210,16 +210,16 @@ def _find_resets(statement: Insert | Delete, rows: pa.Table) -> Mask:
 
 
 def _predict_result(
-    statement: Insert | Delete, former_rows: FormerRows | None, batches: Sequence[EncodedEvents], decoder: Decoder
+    statement: Insert | Delete, prior_rows: PriorRows | None, batches: Sequence[EncodedEvents], decoder: Decoder
 ) -> WriteResult:
     """Writing must work without access to the stored table, so then there is only a warning."""
     total = sum(map(len, batches))
     name = statement.table.name
-    if former_rows is None or not may_ignore_rows(statement):
+    if prior_rows is None or not may_ignore_rows(statement):
         return WriteResult(total)
     try:
         ignored_rows, conflicts = predict_effects(
-            former_rows.read_partitions(), [(one.keys, one.values) for one in batches], decoder
+            prior_rows.read_partitions(), [(one.keys, one.values) for one in batches], decoder
         )
     except FluvialError as error:
         return WriteResult(total, (f"cannot check whether {name} ignores any of the rows: {error.message}",))

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from fluvial import processes
 from fluvial.errors import ClusterError
 from fluvial.operations.cluster import ClusterSpec
 from fluvial.operations.cluster.state import ClusterState, PortPicker, ServerState, plan_ports, settings_of, write_state
@@ -89,10 +88,7 @@ def test_commands_without_servers_work(port, cluster_file, tmp_path):
     assert "Nothing runs" in Commands({}, tmp_path).run("down").out
 
 
-@pytest.mark.parametrize("source", ["proc", *(["lsof"] if shutil.which("lsof") else [])])
-def test_port_belongs_to_the_process_group_that_listens(source, port, monkeypatch, tmp_path):
-    if source == "lsof":
-        monkeypatch.setattr(processes, "_PROC", tmp_path)
+def test_port_belongs_to_the_process_group_that_listens(port):
     with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE, start_new_session=True) as other:
         assert is_used_by_another(HOST, port, identify(other.pid))
     with (

@@ -282,25 +282,6 @@ def test_spaces_around_ids_make_no_other_sensor_and_the_last_line_needs_no_end(t
     assert [e["metric"] for e in events([chunk])] == ["t", "t"]
 
 
-@pytest.mark.parametrize(
-    ("name", "text"),
-    [
-        ("columns.json", '{"at": {"0": "2024-01-01T00:00:00Z", "1": "2024-01-01T00:01:00Z"}, "t": {"0": 1, "1": 2}}'),
-        ("split.json", '{"columns":["at","t"],"index":[0,1],"data":[["2024-01-01T00:00:00Z",1],["2024-01-01T00:01:00Z",2]]}'),
-        ("influx.json", '{"results":[{"series":[{"name":"m","columns":["at","t"],"values":[["'
-            '2024-01-01T00:00:00Z",1],["2024-01-01T00:01:00Z",2]]}]}]}'),
-    ],
-)  # fmt: skip
-def test_table_in_one_json_object_is_read_by_rows(tmp_path: Path, name: str, text: str) -> None:
-    path = tmp_path / name
-    path.write_text(text)
-    source = open_source(path)
-    assert source.findings() == ("one JSON object with a table, whose rows are read",)
-    (chunk,) = source.chunks(["at", "t"], [])
-    assert chunk.columns["t"].to_pylist() == [1, 2]
-    assert chunk.columns["at"][1].as_py() == "2024-01-01T00:01:00Z"
-
-
 def test_numbers_with_a_unit_keep_it(tmp_path: Path) -> None:
     path = tmp_path / "f.csv"
     path.write_text(

@@ -9,9 +9,9 @@ from fluvial.client.outbox import _json
 from fluvial.producers.convert.json_values import parse_event_json
 from fluvial.producers.convert.mapping import PayloadMapping
 from fluvial.producers.event_topics import sql_field
-from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.inference.topics.tables import infer_topic_table
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 from support.external_tables import as_records, declare_external, follow
 from support.gateway_ingest import read_live_message
@@ -49,8 +49,8 @@ def test_inferred_types_keep_versions_apart(tmp_path, first):
     path = write_values(tmp_path, [first, "3.20"])
     assert infer_and_import(path)[1].values("v") == ["3.2", "3.20"]
     records = [line.replace(b"{", b'{"time": 1772360000, "steps": 5, ') for line in path.read_bytes().splitlines()]
-    suggestion = suggest("apps", "json", JsonFormat(), [as_records(records)], None)
-    assert [field.kind for field in suggestion.fields if field.name == "v"] == ["string"]
+    suggestion = infer_topic_table("apps", "json", JsonFormat(), [as_records(records)], None)
+    assert [column.type for column in suggestion.table.columns if column.name == "v"] == ["VARCHAR"]
     assert suggestion.view.measure.name == "steps"
 
 

@@ -17,11 +17,11 @@ from fluvial.base.formats.avro.change_fields import Doubt
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.errors import PipelineError
 from fluvial.producers.external.avro_format import AvroFormat
-from fluvial.producers.external.change_inference import suggest_change_table
 from fluvial.producers.external.detected_format import DetectedFormat
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.protobuf_format import ProtobufFormat
-from fluvial.producers.table_text import format_table
+from fluvial.producers.inference.statements import format_table
+from fluvial.producers.inference.topics.changes import infer_change_table
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.changes import consolidate
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
@@ -193,7 +193,7 @@ def test_tables_in_one_topic_can_be_selected_or_told_apart():
     selected = declare(options="where = {'$source.table': 'a'}")
     assert follow(selected, [*records, routed("c", "t", 5)]) == ([{"id": 1, "x": 1}], [], {})
     assert follow(selected, [*records, routed("a", "t", 5)]).rows == []
-    shards = suggest_change_table(SOURCE, JsonFormat(), [as_records(records)], None).table
+    shards = infer_change_table(SOURCE, JsonFormat(), [as_records(records)], None).table
     rows = [{"id": 1, "x": 1, "source_table": "a"}, {"id": 1, "x": 3, "source_table": "c"}]
     assert follow(shards, records) == (rows, [], {})
 
@@ -338,14 +338,14 @@ def test_avro_and_protobuf_are_detected_in_values_and_keys():
 
 
 def test_the_suggested_table_has_the_rows_of_postgresql():
-    suggestion = suggest_change_table(SOURCE, JsonFormat(), [as_records(read_recording())], None)
+    suggestion = infer_change_table(SOURCE, JsonFormat(), [as_records(read_recording())], None)
     [table] = Declaration.from_sql(format_table(suggestion.table)).tables
     assert (table.name, table.primary_key, suggestion.view.measure.name) == ("orders", ("id",), "amount")
     assert count_rows(read_table(table, read_recording())[0]) == count_rows(read_postgresql_results()[-1]["orders"])
 
 
 def test_no_table_is_suggested_without_a_key():
-    assert suggest_change_table(SOURCE, JsonFormat(), [as_records([change("c", 1)])], None) is None
+    assert infer_change_table(SOURCE, JsonFormat(), [as_records([change("c", 1)])], None) is None
 
 
 @pytest.mark.parametrize(

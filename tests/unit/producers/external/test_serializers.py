@@ -17,10 +17,10 @@ from fluvial import External
 from fluvial.base.formats.avro.schema import StaticSchemas, frame
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.cells import RecordFormat
-from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.protobuf_format import ProtobufFormat
 from fluvial.producers.external.protobuf_text import rewrite_for_protoc
+from fluvial.producers.inference.topics.tables import infer_topic_table
 from support.external import NOON, convert, schema_with, source_records
 from support.protobuf import compile_file
 
@@ -116,8 +116,6 @@ def test_damaged_data_of_unusual_avro_schemas_are_dead_letters(avro_type: Any, d
         ("1.25E1", "long", "InvalidField"),
         ("1.2345678901234568e+18", "long", "InvalidField"),
         ('"12E4"', "long", "InvalidField"),
-        pytest.param("9" * 5_000, "string", "9" * 5_000, id="long number"),
-        pytest.param('["]",' * 5_000 + "1" + "]" * 5_000, "string", "InvalidField", id="deep"),
         ("1e999", "double", "InvalidField"),
         ('"\\ud83d"', "string", "InvalidField"),
     ],
@@ -126,6 +124,17 @@ def test_a_json_value_is_exact_and_only_matters_if_it_is_read(text: str, field_t
     written = f'{{"x": {text}, "qty": 2}}'.encode(), JsonFormat()
     assert read(written, "qty", "long") == 2
     assert read(written, "x", field_type) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [("9" * 5_000, "too many digits"), ("[" * 1_000_000, "nested too deeply")],
+    ids=["long number", "deep"],
+)
+def test_json_beyond_the_limits_of_the_parser_is_a_dead_letter(text: str, reason: str) -> None:
+    documents, [error] = JsonFormat().decode(source_records([f'{{"x": {text}}}'.encode(), b'{"qty": 2}']))
+    assert (documents, error.row) == ([None, {"qty": 2}], 0)
+    assert reason in error.message
 
 
 @pytest.mark.parametrize("keyword", ["oneOf", "anyOf"])
@@ -140,8 +149,8 @@ def test_optional_values_of_a_json_schema_have_their_logical_types(keyword: str)
 
 def test_no_double_is_suggested_for_integers_that_it_would_round() -> None:
     records = source_records([{"time": NOON, "amount": 2**53 + 1, "total": 2**64, "price": 3}])
-    fields = suggest("orders", "json", JsonFormat(), [records], None).schema["fields"]
-    assert [field["type"] for field in fields[1:]] == ["long", "string", "double"]
+    columns = infer_topic_table("orders", "json", JsonFormat(), [records], None).table.columns
+    assert [column.type for column in columns[1:]] == ["BIGINT", "VARCHAR", "DOUBLE"]
 
 
 ORDER = """syntax = "proto3"; package shop;

@@ -8,17 +8,16 @@ from fluvial import Declaration
 from fluvial.base.formats.avro.change_fields import CHANGE_TYPES, Doubt
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.transport.messages import PlainRecord
-from fluvial.cli.infer import sql_text
 from fluvial.errors import PipelineError
 from fluvial.producers.external.avro_format import AvroFormat
-from fluvial.producers.external.change_inference import suggest_change_table
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.history import CopyDeclaration, CopyHistory
-from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.progress import CopyCounts
 from fluvial.producers.external.time_order import TimeOrder
-from fluvial.producers.table_text import format_table
+from fluvial.producers.inference.statements import format_table
+from fluvial.producers.inference.topics.changes import infer_change_table
+from fluvial.producers.inference.topics.tables import infer_topic_table
 from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from fluvial.testing import ExternalRecord, run
 from support.batches import framed
@@ -236,14 +235,14 @@ def test_a_copy_without_the_change_fields_continues_and_stays_auditable():
 
 @pytest.mark.parametrize("records", [MAXWELL_CHANGES, CANAL_CHANGES, [flat(1, "a"), flat(3, "b"), flat(1, "", "true")]])
 def test_the_inferred_table_of_a_database_has_its_rows(records):
-    suggestion = suggest_change_table("db.t", JsonFormat(), [as_records(records)], None)
+    suggestion = infer_change_table("db.t", JsonFormat(), [as_records(records)], None)
     [table] = Declaration.from_sql(format_table(suggestion.table)).tables
     assert follow(table, records) == ([{"id": 3, "x": "b"}], [], {})
 
 
 def infer_compacted(records, name="json", record_format=None):
-    suggestion = suggest("s", name, record_format or JsonFormat(), [as_records(records)], None, "compact")
-    return Declaration.from_sql(sql_text(suggestion)).tables[0]
+    suggestion = infer_topic_table("s", name, record_format or JsonFormat(), [as_records(records)], None, "compact")
+    return Declaration.from_sql(suggestion.sql).tables[0]
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from fluvial.base.formats.columnar.records import Spans
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.cli import build_app
 from fluvial.operations.imports import importing
-from fluvial.operations.imports.event_check import ImportCheck
+from fluvial.operations.imports.importing import ImportCheck
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest

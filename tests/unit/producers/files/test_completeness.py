@@ -7,12 +7,12 @@ import json
 import random
 import tarfile
 import zipfile
+from compression import zstd
 
 import fastavro
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-import zstandard
 
 from fluvial.settings import Settings
 from support.commands import Commands, environment
@@ -67,7 +67,7 @@ def write_tar(*members):
 # The content, and the exit code of its first part.
 FILES = {
     "gzip": (gzip.compress(CSV), 3),
-    "zstd": (b"".join(map(zstandard.compress, (CSV[:1_000], CSV[1_000:]))), 3),
+    "zstd": (b"".join(map(zstd.compress, (CSV[:1_000], CSV[1_000:]))), 3),
     "json lines": ("\n".join(map(json.dumps, ROWS)).encode(), 3),
     "json array": (json.dumps(ROWS).encode(), 3),
     "avro": (write(write_avro), 3),

@@ -94,7 +94,9 @@ def test_equal_readings_can_be_declared_separate(command: ImportCommand) -> None
 )
 def test_metadata_as_wide_as_the_table_is_not_the_header(command: ImportCommand, above: str) -> None:
     Path("f.csv").write_text(f"{above}time,t,h\n{T0},1,4\n{T1},2,5\n{T2},3,6\n")
-    assert [r[3] for r in command.readings("f.csv", *ONE_SENSOR)] == [1, 2, 3]
+    line = str(above.count("\n") + 1)
+    assert f"--header-line {line}," in command.error("f.csv", *ONE_SENSOR).hint
+    assert [r[3] for r in command.readings("f.csv", *ONE_SENSOR, "--header-line", line)] == [1, 2, 3]
 
 
 @pytest.mark.parametrize("time", ["171455760{}", "2024/05/01 10:0{}", "1 May 2024 10:0{}"])

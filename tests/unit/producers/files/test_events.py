@@ -197,7 +197,9 @@ def test_null_texts_can_be_specified(tmp_path: Path) -> None:
 def test_keys_must_not_be_empty_and_texts_must_be_utf8(tmp_path: Path) -> None:
     path = tmp_path / "f.csv"
     path.write_bytes(
-        b'sensor_id,metric,value,event_time\n"",t,1,1e9\n\xff,t,1,1e9\na,t,1,1e9\n'.replace(b"1e9", b"1000000000")
+        b'sensor_id,metric,value,event_time\n"",t,1,1e9\n\xff,t,1,1e9\nB\xc3\xbcro,t,1,1e9\n'.replace(
+            b"1e9", b"1000000000"
+        )
     )
     chunks = built(path, ImportRequest())
     assert [(r.line, r.reason, r.raw) for r in rejected(chunks)] == [

@@ -9,6 +9,7 @@ import os
 import tarfile
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
+from compression import zstd
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -22,7 +23,6 @@ import pyarrow as pa
 import pyarrow.feather
 import pyarrow.parquet as pq
 import pytest
-import zstandard
 
 from fluvial.operations.imports.importing import rejected_path
 from fluvial.producers.files import record_file
@@ -40,8 +40,8 @@ TABLE = pa.table(
 
 
 def zstd_with_long_window(content: bytes) -> bytes:
-    parameters = zstandard.ZstdCompressionParameters(window_log=28, hash_log=10, chain_log=10)
-    stream = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
+    parameter = zstd.CompressionParameter
+    stream = zstd.ZstdCompressor(options={parameter.window_log: 28, parameter.hash_log: 10, parameter.chain_log: 10})
     return stream.compress(content) + stream.flush()
 
 

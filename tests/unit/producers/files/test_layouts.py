@@ -12,7 +12,7 @@ from fluvial.producers.files.csv_file import CsvFile
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.source_files import ImportFileError
-from fluvial.producers.files.text_files import looks_western
+from support.import_command import ImportCommand
 from support.importing import built, events, open_source, rejected
 
 TIME = "2024-01-01T00:00:00Z"
@@ -51,7 +51,6 @@ def read(path: Path, text: str | bytes) -> list[tuple[str, str, float]]:
         "# logger: 7\n# columns: a, b, c, d\n" + ROWS,
         ROWS + "\0\0\0",
         ROWS + "\x1a",
-        ROWS.replace(",", "   "),
         "#group,false,true,false\n#default,,,\n"
         + ROWS.replace("\nb,", "\n\n#group,false,true,false\n#default,,,\nsensor_id,metric,event_time,value\nb,"),
     ],
@@ -111,24 +110,27 @@ def test_names_in_other_letter_case_must_be_unique(tmp_path: Path) -> None:
         CsvFile(InputFile.at(path)).missing(["temp"])
 
 
-def test_western_text_is_detected_and_other_code_pages_are_not_guessed(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("word", "encoding"),
+    [("Büro", "cp1252"), ("łódź", "cp1250"), ("Москва", "cp1251"), ("Größe", "cp850"), ("温度", "gb18030")],
+)
+def test_code_page_is_never_guessed_even_if_one_line_needs_it(tmp_path: Path, word: str, encoding: str) -> None:
     path = tmp_path / "f.csv"
-    for text in ("id,Größe m³\nBüro café,1\n", "id,T °C\nMÜHLE,1 µg\n", "id,Åse\nSmørøya – forêt,1\n"):
-        path.write_bytes(text.encode("cp1252"))
-        source = open_source(path)
-        assert "cp1252" in source.findings()[0]
-        (chunk,) = source.chunks(["id"], [])
-        assert chunk.columns["id"].to_pylist() == [text.splitlines()[1].split(",")[0].encode()]
-    for text, encoding in (
-        ("id,Größe\na,1\n", "utf-8"), ("id,температура\na,1\n", "cp1251"), ("id,wilgotność\nłódź,1\n", "cp1250"),
-        ("id,vlhkost\nměření,1\n", "cp1250"), ("id,T °C\na,1\n", "cp850"), ("id,T °C\na,1\n", "mac-roman"),
-        ("id,温度\na,1\n", "gbk"), ("id,t\n上,1\n", "gbk"), ("id,sıcaklık\nişçi,1\n", "cp1254"), ("id,Größe\na,1\n", "utf-16"),
-    ):  # fmt: skip
-        path.write_bytes(text.encode(encoding))
-        assert not looks_western(InputFile.at(path)), text
-    path.write_bytes("id,температура\n1,1\n".encode("cp1251"))
-    with pytest.raises(FluvialError, match=r"not UTF-8.*\n  --encoding cp1251 +температура"):
+    path.write_bytes(("id,n\n" + "a,1\n" * 500 + f"{word},1\n").encode(encoding))
+    with pytest.raises(FluvialError, match=rf"(?s)line 502: the text is not UTF-8.*\n  --encoding {encoding} +{word} "):
         open_source(path)
+    (chunk,) = open_source(path, encoding=encoding).chunks(["id"], [])
+    assert chunk.columns["id"][-1].as_py() == word.encode()
+
+
+def test_several_spaces_are_one_delimiter_except_in_quotes(tmp_path: Path) -> None:
+    path = tmp_path / "f.txt"
+    path.write_text('  id     note   n\n   1   "a  b"  20 \r\n  12        c   3')
+    chunks = CsvFile(InputFile.at(path), " ").chunks(["id", "note", "n"], [])
+    cells = [
+        row for chunk in chunks for row in zip(*(column.to_pylist() for column in chunk.columns.values()), strict=True)
+    ]
+    assert cells == [(b"1", b"a  b", b"20"), (b"12", b"c", b"3")]
 
 
 @pytest.mark.parametrize("empty", ["", " ", ",,,"])
@@ -211,14 +213,29 @@ def test_columns_with_the_same_or_no_name_can_be_used(tmp_path: Path) -> None:
     assert [(e["metric"], e["value"]) for e in found] == [("t.1", 1.0), ("t.2", 2.0), ("t.1", 3.0), ("t.2", 4.0)]
 
 
-def test_column_names_in_two_lines_are_joined(tmp_path: Path) -> None:
-    """As weather stations and pandas write them."""
+@pytest.mark.parametrize(
+    "header",
+    [
+        ",hall,,cellar,\ntime,temp,hum,temp,hum",
+        "time,hall,,cellar,\n,temp,hum,temp,hum",
+        "room,hall,hall,cellar,cellar\ntime,temp,hum,temp,hum",
+        ",temp,hum,temp,hum\nroom,hall,hall,cellar,cellar\ntime,,,,",
+        ",hall,hall,cellar,cellar\n,temp,hum,temp,hum",
+    ],
+)
+def test_column_names_in_several_lines_are_refused(tmp_path: Path, header: str) -> None:
     path = tmp_path / "f.csv"
-    path.write_text(",,Temp,Temp\nDate,Time,Out,In\n2024-03-05,10:00,1,2\n")
-    assert CsvFile(InputFile.at(path), header_line=1).available() == ["Date", "Time", "Temp Out", "Temp In"]
-    path.write_text(",temp,temp\n,mean,max\ntime,,\n2024-03-05,1,2\n")
-    assert CsvFile(InputFile.at(path)).available() == ["time", "temp mean", "temp max"]
-    assert CsvFile(InputFile.at(path)).findings()[-1] == "column names continue to line 3"
+    path.write_text(f"{header}\n{TIME},21.4,48,12.1,71\n")
+    with pytest.raises(ImportFileError, match=r"the column names .*--header-line"):
+        CsvFile(InputFile.at(path))
+
+
+def test_row_names_of_r_do_not_shift_the_columns(tmp_path: Path) -> None:
+    path = tmp_path / "f.csv"
+    path.write_text(f'"sensor_id","metric","event_time","value"\n"1","a","t",{TIME},1\n"2","b","t",{TIME},2\n')
+    chunks = built(path, ImportRequest())
+    assert not events(chunks)
+    assert "begins with a row name" in rejected(chunks)[0].reason
 
 
 def test_line_breaks_in_column_names_are_spaces(tmp_path: Path) -> None:
@@ -227,12 +244,7 @@ def test_line_breaks_in_column_names_are_spaces(tmp_path: Path) -> None:
     assert CsvFile(InputFile.at(path)).available() == ["Temp (°C)", "b"]
 
 
-def test_another_table_in_an_influxdb_export_is_reported(tmp_path: Path) -> None:
-    path = tmp_path / "f.csv"
+def test_another_table_in_an_influxdb_export_stops_the_import(command: ImportCommand) -> None:
     marks = "#group,false,true,false\n#default,,,\n"
-    path.write_text(marks + ROWS + "\n" + marks + "room,metric,event_time,value\nc,t,{TIME},3\n")
-    found = built(path, ImportRequest())
-    assert [e["value"] for e in events(found)] == [1.0, 2.0]
-    assert [(r.line, r.reason) for r in rejected(found)] == [
-        (9, "a table with other columns begins here; save it as a file of its own")
-    ]
+    Path("f.csv").write_text(f"{marks}{ROWS}\n{marks}room,metric,event_time,value\nc,t,{TIME},3\n")
+    assert "line 9: another header begins here" in command.error("f.csv").message

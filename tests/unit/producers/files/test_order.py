@@ -4,13 +4,12 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import load_schema
-from fluvial.base.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
-from fluvial.base.formats.columnar.records import Column, Spans
+from fluvial.base.formats.columnar.columns import longs, spans_from_strings
+from fluvial.base.formats.columnar.records import Spans
 from fluvial.producers.files import csv_file, event_order
 from fluvial.producers.files.checks import check_ordered_files
 from fluvial.producers.files.event_order import EventSorter
@@ -18,7 +17,7 @@ from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.importing import Importer
 from fluvial.producers.files.rejections import RejectedFile
-from support.importing import READING, open_source, plan, rows
+from support.importing import READING, open_source, plan
 
 
 def small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -28,7 +27,7 @@ def small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("arrangement", ["sorted", "reversed", "shuffled", "equal"])
-def test_events_are_sorted_across_runs_with_all_their_fields(
+def test_events_are_sorted_across_runs_with_their_keys(
     monkeypatch: pytest.MonkeyPatch, arrangement: str, tmp_path: Path
 ) -> None:
     small_runs(monkeypatch)
@@ -38,38 +37,23 @@ def test_events_are_sorted_across_runs_with_all_their_fields(
         numbers.reverse()
     elif arrangement == "shuffled":
         random.Random(5).shuffle(numbers)
+
+    def time_of(number: int) -> int:
+        return 0 if arrangement == "equal" else number // 3
+
     seen = []
     with EventSorter("at") as order:
         for first in range(0, 400, 13):
             part = numbers[first : first + 13]
-            columns: dict[str, Column] = {
-                "at": longs([0 if arrangement == "equal" else n // 3 for n in part]),
-                "n": longs(part, np.array([n % 5 > 0 for n in part])),
-                "x": doubles(part, np.array([n % 7 > 0 for n in part])),
-                "name": spans_from_strings([None if n % 11 == 0 else f"ü{n}" for n in part]),
-                "tags": string_lists([[str(n)] * (n % 3) for n in part]),
-            }
-            order.add(spans_from_strings([b"\xff%d" % n for n in part]), columns)
+            keys = spans_from_strings([None if n % 11 == 0 else f"ü{n}" for n in part])
+            order.add(keys, spans_from_strings([b"\xff%d" % n for n in part]), {"at": longs(list(map(time_of, part)))})
         assert list(tmp_path.iterdir())
-        for batch in order.batches():
-            values = [int((batch.values.bytes_at(i) or b"")[1:]) for i in range(len(batch.values))]
-            seen += list(zip(values, rows(batch.columns), strict=True))
+        for keys, values in order.batches():
+            seen += zip(keys.tolist(), (int(value[1:]) for value in values.tolist()), strict=True)
     assert not list(tmp_path.iterdir())
-    times = [row["at"] for _, row in seen]
-    assert times == sorted(times)
-    assert sorted(n for n, _ in seen) == sorted(numbers)
-    for n, row in seen:
-        assert (row["n"] or 0, row["x"] or 0, row["name"], row["tags"]) == (
-            n if n % 5 else 0, n if n % 7 else 0, f"ü{n}" if n % 11 else None, [str(n)] * (n % 3),
-        )  # fmt: skip
-
-
-def test_lists_of_numbers_are_sorted() -> None:
-    with EventSorter("at") as order:
-        order.add(spans_from_strings(["a", "b"]), {"at": longs([2, 1]), "x": double_lists([[1.0], [2.0, 3.0]])})
-        (batch,) = order.batches()
-    column = batch.columns["x"]
-    assert (column.offsets.tolist(), column.items.tolist()) == ([0, 2, 3], [2.0, 3.0, 1.0])  # type: ignore[union-attr]
+    assert [time_of(n) for _, n in seen] == sorted(map(time_of, numbers))
+    assert sorted(n for _, n in seen) == sorted(numbers)
+    assert all(key == (f"ü{n}".encode() if n % 11 else None) for key, n in seen)
 
 
 class Publisher:

@@ -8,6 +8,7 @@ import lzma
 import random
 import zipfile
 from collections.abc import Callable, Sequence
+from compression import zstd
 from contextlib import chdir
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
@@ -20,7 +21,6 @@ import fastavro
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -165,9 +165,7 @@ def json_bytes(rows: Sequence[Row], id_columns: Sequence[str], draw: random.Rand
         ]
     )
     array = json.dumps(records, indent=2)
-    return draw.choice(
-        ["\n".join(map(json.dumps, records)), array, f"var data = {array};", f'{{"items": {array}}}']
-    ).encode()
+    return draw.choice(["\n".join(map(json.dumps, records)), array, f'{{"items": {array}}}']).encode()
 
 
 def avro_bytes(rows: Sequence[Row]) -> bytes:
@@ -198,18 +196,18 @@ def save(table: Table, draw: random.Random) -> None:
         content = json_bytes(rows, table.id_columns, draw)
     else:
         content = avro_bytes(rows) if kind == "avro" else csv_bytes(rows, draw)
-    Path("data").write_bytes(
-        draw.choice([bytes, bytes, gzip.compress, lzma.compress, zstandard.compress, zipped])(content)
-    )
+    Path("data").write_bytes(draw.choice([bytes, bytes, gzip.compress, lzma.compress, zstd.compress, zipped])(content))
 
 
 def suggested_readings(seed: int) -> tuple[list[Reading], list[list[Reading]]]:
-    """Return the readings of a generated table, and those of each command that is suggested for its file."""
+    """Return the readings of a generated table, and those of the suggested command, unless the hint asks for --decimal."""
     draw, command = random.Random(seed), ImportCommand()
     table = generate_table(draw)
     with TemporaryDirectory() as folder, chdir(folder):
         save(table, draw)
-        return table.readings(), [command.readings(*suggestion) for suggestion in command.suggestions("data")]
+        # No file shows whether 1.234 has a decimal point, if all of its numbers look like that.
+        suggestions = [] if "or with --decimal ." in command.error("data").hint else command.suggestions("data")
+        return table.readings(), [command.readings(*suggestion) for suggestion in suggestions]
 
 
 @pytest.mark.extended

@@ -20,8 +20,6 @@ ITEMS = [{"time": T0, "temp": 1.5}, {"time": T1, "temp": 2.0}]
         [{"device": "g", "battery": 3, "values": ITEMS}],
         [{"count": 1, "data": {"devices": [{"device": "g", "values": ITEMS}]}}],
         [{"device": "g", "elevation": 112, "hourly": {"time": [T0, T1], "temp": [1.5, 2]}}],
-        [[["device", "time", "temp"], ["g", T0, 1.5], ["g", T1, 2]]],
-        [{"fields": ["device", "time", "temp"], "data": [["g", T0, 1.5], ["g", T1, 2]]}],
         [{"channel": {"id": "g", "name": "house"}, "feeds": ITEMS}],
         [{"features": [{"type": "Feature", "properties": {"stationId": "g", **item}} for item in ITEMS]}],
         [{"device": "g", "time": [T0, T1], "temp": [1.5, 2]}],
@@ -63,10 +61,30 @@ def test_lists_of_different_lengths_are_rejected(command: ImportCommand) -> None
 
 
 @pytest.mark.parametrize("frame", ["window.data.part0 = {}", "export const rows = {};\n", "callback({});"])
-def test_json_in_a_script_is_read(command: ImportCommand, frame: str) -> None:
+def test_json_in_a_script_is_refused(command: ImportCommand, frame: str) -> None:
     Path("f.js").write_text(frame.format(json.dumps([{"device": "g", **item} for item in ITEMS], indent=1)))
-    assert command.readings(*command.suggestions("f.js")[0]) == READINGS
-    assert "0 lines rejected" in command.output
+    assert command.error("f.js").message == "f.js is JavaScript, not JSON"
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        {"time": {"0": T0, "1": T1}, "temp": {"0": 1.5, "1": 2}},
+        {"columns": ["time", "temp"], "index": [0], "data": [[T0, 1.5]]},
+        [["time", "temp"], [T0, 1.5]],
+    ],
+)
+def test_table_in_one_json_value_is_refused(command: ImportCommand, table: Any) -> None:
+    Path("f.json").write_text(json.dumps(table))
+    assert 'orient="records"' in command.error("f.json").hint
+
+
+def test_sensors_can_be_part_of_the_names_of_columns(command: ImportCommand) -> None:
+    Path("f.csv").write_text(f"time,hall_temp,hall_hum,temp.cellar,hum.cellar\n{T0},21.4,48,12.1,71\n")
+    options = ("f.csv", "--map", "sensor_id=@sensor", "--map", "event_time=time", "--melt", "*", "--sensor-columns")
+    readings = [(sensor, metric, value) for sensor, metric, _, value in command.readings(*options, "hall,cellar")]
+    assert readings == [("cellar", "hum", 71), ("cellar", "temp", 12.1), ("hall", "hum", 48), ("hall", "temp", 21.4)]
+    assert "begins or ends with 'attic'" in command.error(*options, "attic").message
 
 
 def test_indented_object_that_is_longer_than_the_sample_is_read(command: ImportCommand) -> None:

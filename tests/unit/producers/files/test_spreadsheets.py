@@ -14,7 +14,7 @@ from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.files.events import build_events
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
-from fluvial.producers.files.suggest.tables import infer_table
+from fluvial.producers.inference.files.tables import infer_table
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 from support.importing import READING, events, open_source, plan, rejected
 from support.table_imports import Imported, import_table, infer_and_import

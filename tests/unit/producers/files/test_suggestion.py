@@ -1,12 +1,12 @@
 """An import without any mapping suggests a complete command, which works."""
 
+import json
 import re
 import shlex
 from pathlib import Path
 
 import pytest
 
-from fluvial.producers.files import csv_file
 from support.import_command import T0, T1, T2, ImportCommand
 
 
@@ -19,7 +19,7 @@ from support.import_command import T0, T1, T2, ImportCommand
         ),
         (
             "b.csv", "Date;Time;T;RH\n13/03/2004;18.00.00;13,1;48,2\n",
-            "--constant sensor_id=b --map event_time=Date,Time --melt T,RH --time-format day-first --timezone UTC --decimal ,", 2,
+            "--constant sensor_id=b --map event_time=Date,Time --melt T,RH --time-format day-first --decimal , --timezone UTC", 2,
         ),
         (
             "c.csv", "STATION,DATUM,TT\n77,2018121300,2.4\n",
@@ -39,15 +39,15 @@ from support.import_command import T0, T1, T2, ImportCommand
         ),
         (  # totals below the table
             "g.csv", "Datum;Zeit;Gerät;T\n5.3.2024;10:00;x;1.013,2\n5.3.2024;10:10;x;7\nMittel;;;510,1\n",
-            "--map 'sensor_id=Gerät' --map event_time=Datum,Zeit --melt T --time-format day-first --timezone UTC --decimal ,", 2,
+            "--map 'sensor_id=Gerät' --map event_time=Datum,Zeit --melt T --time-format day-first --decimal , --timezone UTC", 2,
         ),
         (  # times of day that look like numbers
             "l.csv", "Date;Heure;T\n13/03/2004;18.00;13,1\n13/03/2004;19.00;13,2\n",
-            "--constant sensor_id=l --map event_time=Date,Heure --melt T --time-format day-first --timezone UTC --decimal ,", 2,
+            "--constant sensor_id=l --map event_time=Date,Heure --melt T --time-format day-first --decimal , --timezone UTC", 2,
         ),
         (  # several measures in one column
             "h.csv", "time,host,_field,_value\n2024-05-01T10:00:00Z,a,t,1\n2024-05-01T10:00:00Z,a,h,-999\n",
-            "--map sensor_id=host --map event_time=time --map metric=_field --map value=_value --null -999", 1,
+            "--map sensor_id=host --map event_time=time --map metric=_field --map value=_value", 2,
         ),
         (  # the only column that distinguishes readings of the same time
             "i.csv", "time,who,t\n" + "".join(f"2024-05-01T10:0{i}:00Z,{w},1\n" for i in (0, 1) for w in ("x", "y")),
@@ -71,7 +71,7 @@ from support.import_command import T0, T1, T2, ImportCommand
         ),
         (  # intervals with a second clock
             "p.csv", "Tag;von;bis;kWh\n" + "".join(f"0{d}.05.2024;00:{m};00:{m + 15};0,1\n" for d in (1, 2) for m in (15, 30)),
-            "--constant sensor_id=p --map event_time=Tag,von --melt kWh --time-format day-first --timezone UTC --decimal ,", 4,
+            "--constant sensor_id=p --map event_time=Tag,von --melt kWh --time-format day-first --decimal , --timezone UTC", 4,
         ),
         (  # few numbers with a decimal comma, and a unit per line
             "q.csv", "Gerät;Field;Einheit;Zeit;Wert\nx;H;cm;2024-05-01T10:00:00Z;31\nx;T;C;2024-05-01T10:00:00Z;4,5\n"
@@ -107,8 +107,7 @@ def test_suggestion_says_what_it_assumes_and_omits(command: ImportCommand) -> No
     Path("f.csv").write_text("date,slot,t,power\n2024-05-01,early,1,850 W\n2024-05-01,late,2,1.2 kW\n")
     hint = command.error("f.csv").hint
     assert "The times in date are only dates. The times have no zone." in hint
-    assert "slot is taken for the name of the sensor." in hint
-    assert "The unit of power changes (W, kW)" in hint
+    assert "Not imported: power." in hint
 
 
 def test_suggestion_repeats_the_options_of_the_user(command: ImportCommand) -> None:
@@ -122,34 +121,21 @@ def test_suggestion_repeats_the_options_of_the_user(command: ImportCommand) -> N
 
 
 @pytest.mark.parametrize(
-    ("text", "conditions"),
+    ("text", "advice"),
     [
-        ("time,t\n1/2/24,21\n1/3/24,22\n", ["the day comes first in 1/2/24", "the month comes first in 1/2/24"]),
-        (f'time,t\n{T0},"1,234"\n{T1},"1,250"\n', ["1,234 means 1.234", "1,234 means 1234"]),
-        (f"time;t\n{T0};1.234\n{T1};987\n", ["1.234 means 1234", "1.234 means 1.234"]),
-        (f"time,what,value\n{T0},co2,400\n{T0},voc,3\n", ["what names the metric", "what names the sensor"]),
-        (f"time,who,t\n{T0},x,1\n{T1},y,2\n{T2},x,3\n", ["who names the sensor", "who does not matter"]),
-        (
-            f"time,building,room,t\n{T0},A,101a,1\n{T1},B,101a,2\n{T2},A,101a,3\n",
-            ["building and room together name the sensor", "room alone names the sensor"],
-        ),
+        ("time,t\n1/2/24,21\n1/3/24,22\n", "--time-format day-first or --time-format month-first"),
+        (f'time,t\n{T0},"1,234"\n{T1},"1,250"\n', "--decimal , if 1,234 in t means 1.234"),
+        (f"time;t\n{T0};1.234\n{T1};987\n", "--decimal , if 1.234 in t means 1234"),
+        (f"time,t\n{T0},21\n{T1},-999\n", "--null -999"),
+        (f'time,p\n{T0},"10132,1"\n{T1},"10128,5"\n', "replace --decimal , with --drop-flags"),
     ],
 )
-@pytest.mark.slow
-def test_alternatives_are_shown_if_the_data_do_not_decide(
-    command: ImportCommand, text: str, conditions: list[str]
-) -> None:
+def test_option_is_named_if_the_data_do_not_decide(command: ImportCommand, text: str, advice: str) -> None:
     Path("f.csv").write_text(text)
-    assert re.findall(r"(?m)^If (.*):$", command.error("f.csv").hint) == conditions
-    results = [command.readings(*suggestion) for suggestion in command.suggestions("f.csv")]
-    assert len(results) == 2
-    assert results[0] != results[1]
+    assert advice in command.error("f.csv").hint
 
 
-def test_later_date_decides_whether_the_day_comes_first(
-    command: ImportCommand, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(csv_file, "BLOCK_BYTES", 64)
+def test_later_date_decides_whether_the_day_comes_first(command: ImportCommand) -> None:
     Path("f.csv").write_text("time,t\n" + "".join(f"03/{day:02}/2024 10:00,1\n" for day in range(1, 15)))
     (suggestion,) = command.suggestions("f.csv")
     assert "month-first" in suggestion
@@ -161,7 +147,7 @@ def test_commas_in_another_column_are_not_taken_for_decimal_commas(command: Impo
     assert [value for *_, value in command.readings(*first)] == [21.5, 21.6]
 
 
-def test_id_is_joined_if_one_site_number_has_two_positions(command: ImportCommand) -> None:
+def test_sites_with_one_number_in_two_counties_are_not_merged(command: ImportCommand) -> None:
     Path("f.csv").write_text(
         "County Code,Site Num,Parameter Code,Latitude,Parameter Name,Date Local,Time Local,Date GMT,Time GMT,Measurement,MDL\n"
         + "".join(
@@ -173,10 +159,10 @@ def test_id_is_joined_if_one_site_number_has_two_positions(command: ImportComman
     )
     (suggestion,) = command.suggestions("f.csv")
     assert command.readings(*suggestion) == [
-        ("003-0010", "Ozone", "2024-01-01T06:00", 0.06),
-        ("003-0010", "Ozone", "2024-01-01T07:00", 0.07),
-        ("019-0010", "Ozone", "2024-01-01T08:00", 0.08),
-        ("019-0010", "Ozone", "2024-01-01T09:00", 0.09),
+        ("003", "Ozone", "2024-01-01T06:00", 0.06),
+        ("003", "Ozone", "2024-01-01T07:00", 0.07),
+        ("019", "Ozone", "2024-01-01T08:00", 0.08),
+        ("019", "Ozone", "2024-01-01T09:00", 0.09),
     ]
 
 
@@ -202,56 +188,34 @@ def test_local_times_are_not_taken_for_utc(command: ImportCommand, text: str) ->
     assert "--timezone ZONE --dry-run" in command.error("f.csv").hint
 
 
-@pytest.mark.parametrize(
-    ("text", "message"),
-    [
-        ("device,ts,t\np,1.71724E+12,1\np,1.71724E+12,2\n", 'a spreadsheet has rounded this time: "1.71724E+12"'),
-        (f"time,t\n{T0},1\n{T1},2\nLogger B\ntime,t\n{T0},5\n{T1},6\n", "no column tells them apart"),
-        (f"time,t,h\n{T0},1,2\n{T1},1,2\ntime,h,t\n{T2},2,1\n", "line 4: another header begins here"),
-    ],
-)
-def test_nothing_is_suggested_for_a_file_that_no_mapping_reads(command: ImportCommand, text: str, message: str) -> None:
-    Path("f.csv").write_text(text)
-    assert message in command.error("f.csv").message
+def test_number_of_a_sensor_in_a_list_of_items_is_no_count(command: ImportCommand) -> None:
+    Path("f.json").write_text(json.dumps({"items": [{"Sensor No.": 7, "time": at, "t": 1.5} for at in (T0, T1)]}))
+    assert "sensor_id=items.Sensor No." in command.suggestions("f.json")[0]
+
+
+def test_nothing_is_suggested_for_a_block_of_lines_per_sensor(command: ImportCommand) -> None:
+    Path("f.csv").write_text(f"time,t\n{T0},1\n{T1},2\nLogger B\ntime,t\n{T0},5\n{T1},6\n")
+    assert "no column tells them apart" in command.error("f.csv").message
     assert command.suggestions("f.csv") == []
 
 
 def test_example_of_the_manual_prints_what_it_shows(command: ImportCommand) -> None:
     page = (Path(__file__).parents[4] / "docs" / "reference" / "files.md").read_text().replace("\\\n", "")
-    table, first, second = re.findall(r"(?s)```\w+\n(.*?)```", page.partition("## Exports of sensors")[2])
+    table, session = re.findall(r"(?s)```\w+\n(.*?)```", page.partition("## Exports of sensors")[2])
     Path("climate.csv").write_text(table)
-    typed, _, suggested = first.splitlines()
+    typed, _, suggested = session.splitlines()
     assert suggested in command.error(*shlex.split(typed)[4:]).hint
-    typed, *printed = second.splitlines()
-    assert shlex.split(typed)[1:] == shlex.split(suggested)
-    command.events(*shlex.split(typed)[4:])
-    assert set(printed) - {"…"} <= set(command.output.splitlines())
+    assert ("hall", "Temperature", "2024-05-13T08:00", 21.4) in command.readings(*shlex.split(suggested)[3:-1])
 
 
-@pytest.mark.parametrize(
-    ("column", "labels", "distance"),
-    [("channel", "123", 0), ("channel", "ABC", 9), ("model", "XYZ", 0), ("k", "123", 9), ("type", "xyz", 9)],
-)
-def test_sensors_that_send_in_turn_are_not_merged(
-    command: ImportCommand, column: str, labels: str, distance: int
-) -> None:
-    lines = [f"{1_714_557_600 + i},d,{labels[i % 3]},{i % 3 * distance}.{i},{40 + i}\n" for i in range(6)]
+@pytest.mark.parametrize(("column", "labels"), [("channel", "123"), ("channel", "ABC"), ("model", "XYZ")])
+def test_sensors_that_send_in_turn_are_not_merged(command: ImportCommand, column: str, labels: str) -> None:
+    lines = [f"{1_714_557_600 + i},d,{labels[i % 3]},9.{i},{40 + i}\n" for i in range(6)]
     Path("f.csv").write_text(f"time,device,{column},t,h\n" + "".join(lines))
-    divided, _ = command.suggestions("f.csv")
+    (divided,) = command.suggestions("f.csv")
     assert {r[:2] for r in command.readings(*divided)} == {
         (f"d-{label}", metric) for label in labels for metric in "th"
     }
-
-
-def test_states_and_related_measures_do_not_divide_a_series(command: ImportCommand) -> None:
-    lines = [f"{1_714_557_600 + i},d,{i // 10 % 2},{i // 10 % 2 * 50}.{i},{i % 3},{i % 3 * 2}\n" for i in range(50)]
-    Path("f.csv").write_text("time,device,valve,flow,knots,kmh\n" + "".join(lines))
-    assert len(command.suggestions("f.csv")) == 1
-
-
-def test_unit_that_changes_within_a_series_is_reported(command: ImportCommand) -> None:
-    Path("f.csv").write_text(f"time,t,unit\n{T0},21,C\n{T1},70,F\n")
-    assert "unit changes within a series" in command.error("f.csv").hint
 
 
 @pytest.mark.parametrize(
@@ -263,10 +227,11 @@ def test_unit_that_changes_within_a_series_is_reported(command: ImportCommand) -
         (("5.5,A", "5.6,A", "5.7,E"), [5.5, 5.6, 5.7]),
     ],
 )
-def test_quality_flags_are_not_taken_for_decimals(
-    command: ImportCommand, cells: tuple[str, ...], values: list[float]
-) -> None:
+def test_quality_flags_can_be_dropped(command: ImportCommand, cells: tuple[str, ...], values: list[float]) -> None:
     Path("f.csv").write_text(
         "time,p\n" + "".join(f'{at},"{cell}"\n' for at, cell in zip((T0, T1, T2), cells, strict=True))
     )
-    assert [value for *_, value in command.readings(*command.suggestions("f.csv")[0])] == values
+    options = shlex.split(
+        "--constant sensor_id=s --map event_time=time --melt p --drop-flags --null 99999 --null +9999"
+    )
+    assert [value for *_, value in command.readings("f.csv", *options)] == values

@@ -5,10 +5,9 @@ import pyarrow as pa
 import pytest
 
 from fluvial.producers.files.import_plan import ImportRequest
-from fluvial.producers.files.suggest.tables import infer_table
+from fluvial.producers.inference.files.tables import infer_table
 from fluvial.producers.inference.grains import MIN_EVENTS_PER_ROW
 from fluvial.producers.inference.measures import Measure, MeasureKind
-from fluvial.producers.inference.view_text import format_view
 from fluvial.stream_apps.plan.views.database import WINDOW_MACROS
 from fluvial.stream_apps.plan.views.time_series import expand_series
 from support import real_data
@@ -39,7 +38,7 @@ def test_view_aggregates_the_main_measure_and_the_identity_drops_nothing(find_fi
         identities = {tuple(event[name] for name in identity) for event in events}
         assert len(identities) == len(set(map(str, events)))
 
-    query = format_view(inferred.view, "events", "events").partition(" AS\n")[2].removesuffix(";\n")
+    query = inferred.sql.partition(" AS\n")[2].removesuffix(";\n")
     with duckdb.connect(config={"threads": 1}) as database:
         database.register("events", pa.Table.from_pylist(events))
         database.execute(f"SET TimeZone = 'UTC'; {WINDOW_MACROS}")

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration
-from fluvial.cli.infer import sql_text
 from fluvial.producers.convert.times import TimeRules, parse_zone
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.testing import ExternalRecord, run
@@ -30,7 +29,7 @@ def read_columns(declaration: Declaration, events: dict[str, Any], *names: str) 
 
 
 def infer_topic(records: list[Record]) -> Declaration:
-    return Declaration.from_sql(sql_text(suggest_for_topic(records)))
+    return Declaration.from_sql(suggest_for_topic(records).sql)
 
 
 def test_increase_of_a_meter_spans_buckets_gaps_and_a_reset() -> None:

@@ -51,10 +51,10 @@ class RecordConverter:
     def __init__(self, table: SqlTable, schemas: SchemaSource, edits: Sequence[RecordedEdit] = ()) -> None:
         self._edits = edits
         replay = EditReplay(table, edits, open_import_workspace())
-        former_tables = [replay.declare_for_decoding(number) for number in range(len(edits))]
+        old_tables = [replay.declare_for_decoding(number) for number in range(len(edits))]
         nullable_columns = tuple(replace(column, is_nullable=True) for column in table.columns)
         unconstrained = replace(table, columns=nullable_columns, checks=())
-        self._readers = [_PeriodReader(former, table, schemas) for former in (*former_tables, unconstrained)]
+        self._readers = [_PeriodReader(old, table, schemas) for old in (*old_tables, unconstrained)]
 
     def convert(self, records: RecordColumns) -> Iterator[ConvertedRecords]:
         """Yield the rows of some records of one partition, in their order. Those without a value have none.
@@ -71,24 +71,24 @@ class RecordConverter:
 class _PeriodReader:
     """Reads the records between two edits."""
 
-    def __init__(self, former: SqlTable, table: SqlTable, schemas: SchemaSource) -> None:
+    def __init__(self, old: SqlTable, table: SqlTable, schemas: SchemaSource) -> None:
         self._table = table
         self._schemas = schemas
-        self._former_decoder = Decoder(table_schema(former), schemas)
-        self._former_encoder = Encoder(table_schema(former), _INTERMEDIATE_ID)
+        self._old_decoder = Decoder(table_schema(old), schemas)
+        self._old_encoder = Encoder(table_schema(old), _INTERMEDIATE_ID)
         # Avro's records have no names in them, so this schema reads the same bytes.
         columns = tuple(
-            replace(column, name=column.name.removesuffix(ABSENT_SUFFIX), old_names=()) for column in former.columns
+            replace(column, name=column.name.removesuffix(ABSENT_SUFFIX), old_names=()) for column in old.columns
         )
         intermediate_schema = table_schema(replace(table, columns=columns, checks=()))
         self._decoder = Decoder(table_schema(table), StaticSchemas({_INTERMEDIATE_ID: intermediate_schema}))
 
     def read(self, records: RecordColumns) -> ConvertedRecords:
-        former_rows = self._former_decoder.decode(records)
-        rejections = _list_rejections(records, former_rows)
-        readable_rows = np.flatnonzero(former_rows.ok)
+        old_rows = self._old_decoder.decode(records)
+        rejections = _list_rejections(records, old_rows)
+        readable_rows = np.flatnonzero(old_rows.ok)
         records = select_records(records, readable_rows)
-        columns = take_columns(former_rows.columns, readable_rows)
+        columns = take_columns(old_rows.columns, readable_rows)
         rows = self._apply_declaration(records, columns)
         rejections |= _list_rejections(records, rows)
         if self._table.primary_key and (has_replaced := self._find_once_valid(records, ~rows.ok)).any():
@@ -99,7 +99,7 @@ class _PeriodReader:
         return ConvertedRecords(select_records(records, valid_rows), take_columns(rows.columns, valid_rows), rejections)
 
     def _apply_declaration(self, records: RecordColumns, columns: Mapping[str, Column]) -> EventColumns:
-        values = self._former_encoder.encode(columns)
+        values = self._old_encoder.encode(columns)
         no_headers = np.full(len(records), -1)
         return self._decoder.decode(replace(records, value=values, header_start=no_headers))
 

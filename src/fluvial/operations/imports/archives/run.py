@@ -1,4 +1,4 @@
-"""``fluvial import`` of an archive as a process: what the deployment knows about the archived topic, checks, and publishing."""
+"""Runs the import of an archive: it reads what the deployment knows about the topic, checks the files, and publishes."""
 
 import asyncio
 from collections import Counter
@@ -198,7 +198,7 @@ class ArchiveImport:
             f"{survey.invalid:,} of the {survey.valid + survey.invalid:,} records in {self._archive} do not fit "
             f"{self._table.name}, such as {survey.first_problem}",
             hint="compare the table's columns with the archived ones. "
-            f"The registry must also have the archived schemas under their former ids: {_GUIDE}",
+            f"The registry must also have the archived schemas under their original ids: {_GUIDE}",
         )
 
     def _require_erased_columns(self, reader: ArchiveReader) -> None:

@@ -1,4 +1,4 @@
-"""The schemas of archived records, as a table of any name reads them."""
+"""Adapts the schemas of archived records, so that a table of any name can read them."""
 
 import json
 from typing import Any
@@ -16,7 +16,7 @@ class ArchivedSchemas:
     """A `SchemaSource` that gives the schemas of the archived table the name of ``table``, because Avro compares names.
 
     Attributes:
-        dropped_columns: those of the schemas so far that the table does not have.
+        dropped_columns: the columns that the schemas read so far have, but the table lacks.
     """
 
     def __init__(self, registry: SchemaSource, archived_topic: str, table: SqlTable) -> None:
@@ -65,9 +65,9 @@ class ArchivedSchemas:
             )
 
 
-def _rename_record(schema: dict[str, Any], former_name: str, name: str) -> Any:
-    """The names of its structs begin with that of the record."""
+def _rename_record(schema: dict[str, Any], old_name: str, name: str) -> Any:
+    """Return a schema whose record has another name. The names of its structs begin with that name, so they change too."""
     text = json.dumps({**schema, "name": name, "namespace": NAMESPACE})
     for ending in '."':
-        text = text.replace(f'"{NAMESPACE}.{former_name}{ending}', f'"{NAMESPACE}.{name}{ending}')
+        text = text.replace(f'"{NAMESPACE}.{old_name}{ending}', f'"{NAMESPACE}.{name}{ending}')
     return json.loads(text)

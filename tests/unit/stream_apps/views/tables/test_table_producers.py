@@ -15,14 +15,13 @@ from fluvial.base.archive.events import event_row_format
 from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.formats.avro.sql_types import TOMBSTONE
 from fluvial.cli import build_app
-from fluvial.cli.infer import sql_text
 from fluvial.cli.publish import _parse_event
 from fluvial.client.outbox import _json
 from fluvial.library.events import InvalidEventsError, encode_events, encode_table_rows
 from fluvial.producers.convert.json_values import parse_json_lines
 from fluvial.producers.external.avro_format import AvroFormat
-from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.inference.topics.tables import infer_topic_table
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn
 from fluvial.stream_apps.plan.views.table_schemas import table_schema
 from support.table_producers import NOW_MS, converter_of, import_file, read_back, validator_of
@@ -114,7 +113,6 @@ def test_json_keeps_all_digits_and_nan():
         ('{"moment": %s, "v": %s}', ()),
         ('[{"moment": %s, "v": [%s]}]', ("v",)),
         ('{"moment": %s, "v": {"$numberDecimal": "%s"}}', ()),
-        ('{"columns": ["moment", "v"], "data": [[%s, %s]]}', ()),
     ],
 )
 def test_json_files_keep_all_digits(text, explode, tmp_path):
@@ -163,7 +161,7 @@ def test_an_inferred_table_fits_its_sample(cleanup_policy, primary_key):
     values = [_json({"id": n, "at": MOMENT, "order": "ab"[n % 2], "it's": {"price": 1.5}}).encode() for n in range(4)]
     records = records_of(values, [b"%d" % n for n in range(4)])
     [table] = Declaration.from_sql(
-        sql_text(suggest("orders", "json", JsonFormat(), [records], None, cleanup_policy))
+        infer_topic_table("orders", "json", JsonFormat(), [records], None, cleanup_policy).sql
     ).tables
     assert table.primary_key == primary_key
     rows = read_back(table, converter_of(table, table.source).convert(records).events)

@@ -1,38 +1,38 @@
-"""Suggest an event and its mapping for a sample of records. Pure."""
+"""Infers an external table from a sample of a topic's records.
+
+A file shows all of its values, but a sample does not. So types are wider here, and a few broken records do not decide one.
+"""
 
 import re
 from bisect import bisect
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import UTC, date
+from datetime import date
 from decimal import Decimal
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
-from fluvial.base.formats.columnar.columns import spans_from_strings
-from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns
-from fluvial.producers.convert.time_formats import AUTO
+from fluvial.base.formats.columnar.records import RecordColumns
+from fluvial.producers.convert.time_formats import AMBIGUOUS_DATE, AUTO
 from fluvial.producers.convert.time_parser import SIZES
-from fluvial.producers.convert.times import TimeRules, parse_zone, times_from_text
+from fluvial.producers.convert.times import parse_zone
 from fluvial.producers.convert.values import hold_numbers
-from fluvial.producers.external.cells import RecordFormat, cell_text, is_object
+from fluvial.producers.external.cells import RecordFormat, cell_text, find_value, is_object
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.fields import MAX_EXACT_DOUBLE
 from fluvial.producers.external.json_schemas import PAYLOAD, is_envelope
-from fluvial.producers.external.key_inference import find_key_columns
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.sampling import InferenceError
-from fluvial.producers.external.tombstones import read_keys
-from fluvial.producers.external.topic_kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
+from fluvial.producers.external.tombstones import as_key_fields, read_keys
+from fluvial.producers.files.column_formats import find_matches
 from fluvial.producers.files.column_names import new_field_name, split_words
-from fluvial.producers.files.rejections import Cause, InvalidRows
 from fluvial.producers.files.value_changes import find_merged_versions
 from fluvial.producers.inference.columns import SampledColumn, encode_values
-from fluvial.producers.inference.event_times import may_be_epochs, names_time, rank_time_name
+from fluvial.producers.inference.event_times import is_local, may_be_epochs, names_time, parse_times, rank_time_name
 from fluvial.producers.inference.grains import are_dates, name_zone
 from fluvial.producers.inference.proposals import (
     UTC_DAYS_NOTE,
@@ -43,29 +43,15 @@ from fluvial.producers.inference.proposals import (
     propose_for_events,
     propose_for_rows,
 )
+from fluvial.producers.inference.statements import InferredTable, name_table
+from fluvial.producers.inference.topics.kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
 from fluvial.stream_apps.declare.external import KEY, TIMESTAMP, External, Format, TimeUnit
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.declare.topics import Topic
-
-Kind = Literal["string", "long", "double", "boolean", "time", "strings", "doubles"]
+from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 
 MAX_FIELDS, MAX_DEPTH = 100, 8
 # So many of a path's values decide its type. The other records become dead letters.
 MAJORITY = 0.98
-_AVRO_TYPES: dict[Kind, Any] = {
-    "time": {"type": "long", "logicalType": "timestamp-millis"},
-    "strings": {"type": "array", "items": "string"},
-    "doubles": {"type": "array", "items": "double"},
-}
-_SQL_TYPES: dict[Kind, str] = {
-    "string": "VARCHAR",
-    "long": "BIGINT",
-    "double": "DOUBLE",
-    "boolean": "BOOLEAN",
-    "time": TIMESTAMPTZ,
-    "strings": "VARCHAR[]",
-    "doubles": "DOUBLE[]",
-}
 _EPOCH = re.compile(rb"-?[0-9]+(\.[0-9]+)?")
 _EPOCH_UNITS: tuple[TimeUnit, ...] = ("s", "ms", "us", "ns")
 ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"})
@@ -79,13 +65,13 @@ UNTYPED_NOTE = (
 
 @dataclass(frozen=True, slots=True)
 class InferredField:
-    """A field of the suggested event. ``texts`` has its value in each sampled record, None where it is missing."""
+    """A column of the inferred table. ``texts`` has its value in each sampled record, or None where it is missing."""
 
     name: str
     path: str
-    kind: Kind
+    kind: str
     texts: Sequence[bytes | None] = field(repr=False)
-    #: The type that the records declare, if only a SQL table has it.
+    #: The type that the records declare, if it is more precise than the SQL type in ``kind``.
     exact_type: str | None = None
 
     @property
@@ -96,7 +82,7 @@ class InferredField:
     @property
     def sql_type(self) -> str:
         """Its type in a SQL table."""
-        return self.exact_type or _SQL_TYPES[self.kind]
+        return self.exact_type or self.kind
 
     def as_sampled_column(self) -> SampledColumn:
         """Return the field in the form from which keys and views are chosen."""
@@ -104,71 +90,23 @@ class InferredField:
             self.name, self.name if self.path.startswith("$") else self.path, self.sql_type, self.texts
         )
 
-    def as_avro(self) -> dict[str, Any]:
-        """Return its declaration in a schema."""
-        avro_type = _AVRO_TYPES.get(self.kind, self.kind)
-        if self.kind in ("strings", "doubles"):
-            return {"name": self.name, "type": avro_type, "default": []}
-        if self.is_required:
-            return {"name": self.name, "type": avro_type}
-        return {"name": self.name, "type": ["null", avro_type], "default": None}
 
-
-@dataclass(frozen=True, slots=True)
-class Suggestion:
-    """A topic with its schema, a first view of it, and what the user should check."""
-
-    topic: Topic
-    schema: Mapping[str, Any]
-    view: FirstView
-    notes: Sequence[str]
-    kind: TopicKind = EVENTS
-    fields: Sequence[InferredField] = ()
-    #: The fields that the record keys consist of, if records are versions of their keys.
-    primary_key: tuple[str, ...] = ()
-
-    def as_table(self, name: str) -> SqlTable:
-        """Return the suggestion as a SQL table. Records that are versions of their keys make a changing one."""
-        topic = self.topic
-        columns = tuple(
-            SqlColumn(f.name, TIMESTAMPTZ, is_nullable=False)
-            if f.name == topic.event_time
-            else SqlColumn(f.name, f.sql_type, is_nullable=f.name != topic.key)
-            for f in self.fields
-        )
-        if self.primary_key:
-            return SqlTable(name, name, columns, primary_key=self.primary_key, source=topic.source)
-        identity = (*topic.identity, topic.event_time) if topic.identity and topic.identity_has_time else topic.identity
-        table = SqlTable(
-            name, name, columns, topic.key, topic.event_time, tuple(dict.fromkeys(identity)), source=topic.source
-        )
-        return replace(table, ignores_conflicts=_repeats_with_other_time(topic))
-
-
-def _repeats_with_other_time(topic: Topic) -> bool:
-    """Return whether each repetition of an event would be a conflict, because Kafka gives it a new timestamp."""
-    assert topic.source is not None
-    return (
-        bool(topic.identity) and not topic.identity_has_time and topic.source.fields.get(topic.event_time) == TIMESTAMP
-    )
-
-
-def suggest(
+def infer_topic_table(
     source: str,
     name: Format,
     record_format: RecordFormat,
     batches: Sequence[RecordColumns],
     time_zone: str | None,
     cleanup_policy: str | None = None,
-) -> Suggestion:
-    """Return a declaration that fits the records of the topic ``source``.
+) -> InferredTable:
+    """Return a table that fits the records of the topic ``source``.
 
     Raises:
         InferenceError: no record can be decoded, or they have no time.
     """
     documents, keys, timestamps = _decode(source, record_format, batches)
-    notes: list[str] = []
     kind = _find_topic_kind(documents, batches, cleanup_policy)
+    notes = [f"{source} seems to have {kind.description}, as {name}"]
     if kind.has_logical_types and name != "avro" and not any(map(is_envelope, documents)):
         notes.append(UNTYPED_NOTE)
     fields = _infer_fields([{PAYLOAD: d[PAYLOAD]} if is_envelope(d) else d for d in documents], notes)
@@ -180,7 +118,7 @@ def suggest(
         notes.append(
             "the record keys cannot be decoded, so there is no PRIMARY KEY: declare the columns that they stand for"
         )
-    time = _find_field(fields, kind.changed_at, "time") or _choose_time(source, fields, timestamps, notes)
+    time = _find_field(fields, kind.changed_at, TIMESTAMPTZ) or _choose_time(source, fields, timestamps, notes)
     fields += [] if time in fields else [time]
     record_key = _find_record_key(fields, key_fields)
     fields += [] if record_key is None or record_key in fields else [record_key]
@@ -188,34 +126,38 @@ def suggest(
     key = record_key.name if record_key else proposal.key
     if record_key is None:
         notes.append(f"the records have no usable keys, so key is {key}: choose the field that most views group by")
-    if time_zone is None and (local := next((f for f in fields if f.kind == "time" and _is_local(f.texts)), None)):
+    if time_zone is None and (
+        local := next((f for f in fields if f.kind == TIMESTAMPTZ and is_local(_as_array(f.texts), AUTO)), None)
+    ):
         notes.append(f"{local.path!r} has times without a zone: correct time_zone, or use --timezone")
         time_zone = "UTC"
     paths = {f.name: f.path for f in fields if f.name != f.path}
-    event = "".join(word.capitalize() for word in split_words(source)).lstrip("0123456789") + "Event"
     external = _with_epoch_units(External(source, name, fields=paths, time_zone=time_zone), fields, notes)
-    topic = Topic(f"{source[:200]}.events", event, key, time.name, source=external)
-    primary_key = tuple(f.name for f in key_fields) if has_versions else ()
-    if kind.has_changes:
-        view = _count_changes(fields, kind, primary_key, time)
-    else:
+    columns = tuple(
+        SqlColumn(f.name, TIMESTAMPTZ if f is time else f.sql_type, is_nullable=f.name not in (key, time.name))
+        for f in fields
+    )
+    # The topic of a table has its name, so that must differ from the source's.
+    table_name = f"{name_table(source)}_copy"
+    table = SqlTable(table_name, table_name, columns, key, time.name, source=external)
+    warning = ""
+    if not kind.has_changes:
         view = replace(proposal.view, zone=name_zone(parse_zone(time_zone)) if time_zone else None)
-        topic = _with_identity(topic, proposal.identity.names)
-        notes.append(proposal.identity.note)
-        if _repeats_with_other_time(topic):
-            notes.append(
-                "a repeated record has another timestamp, so on_conflict = 'ignore' keeps only the first of an id"
-            )
-        if view.has_calendar_grain and time_zone is None:
-            notes.append(UTC_DAYS_NOTE)
-    schema = {"type": "record", "name": event, "fields": [f.as_avro() for f in fields]}
-    notes.append(try_on_sample(Converter(topic, schema, record_format, 0), batches))
-    return Suggestion(topic, schema, view, notes, kind, fields, primary_key)
+        table = _with_identity(table, proposal, time, notes)
+        notes += [UTC_DAYS_NOTE] if view.has_calendar_grain and time_zone is None else []
+    elif has_versions and key_fields:
+        table = replace(table, key=None, time=None, primary_key=tuple(f.name for f in key_fields))
+        view = _count_changes(fields, kind, table)
+    else:
+        view = _count_changes(fields, kind, table)
+        warning = f"The topic has {kind.description}: each change is an event, so sums count a row repeatedly."
+    notes += [*view.list_notes(), try_on_sample(table, record_format, batches)]
+    return InferredTable(table, view, name_table(source), tuple(notes), warning=warning)
 
 
 def _propose(fields: Sequence[InferredField], time: InferredField, timestamps: Sequence[int]) -> Proposal:
     columns = [f.as_sampled_column() for f in fields if f is not time]
-    times_ms, has_time = _read_times(time.texts)
+    times_ms, has_time = parse_times(_as_array(time.texts), AUTO)
     # Only the copier understands some logical types, so Kafka's timestamps stand in for such times.
     if time.path == TIMESTAMP or not has_time.any():
         arrivals = EventTimes(time.name, np.array(timestamps, np.int64), is_arrival=True)
@@ -224,21 +166,22 @@ def _propose(fields: Sequence[InferredField], time: InferredField, timestamps: S
     return propose_for_events(timed_columns, EventTimes(time.name, times_ms[has_time]), TableCoverage.NEWEST)
 
 
-def _count_changes(
-    fields: Sequence[InferredField], kind: TopicKind, primary_key: Sequence[str], time: InferredField
-) -> FirstView:
+def _count_changes(fields: Sequence[InferredField], kind: TopicKind, table: SqlTable) -> FirstView:
     """Return a view without a measure, because a sum would count each version of a row."""
-    if operation := _find_field(fields, kind.operation, "string"):
-        return FirstView((operation.name,), time=time.name)
+    if operation := _find_field(fields, kind.operation, "VARCHAR"):
+        return FirstView((operation.name,), time=table.time)
     columns = [f.as_sampled_column() for f in fields if f.is_required]
-    return FirstView(propose_for_rows(columns, primary_key).groups, time=time.name)
+    return FirstView(propose_for_rows(columns, table.primary_key).groups, time=table.time)
 
 
-def _with_identity(topic: Topic, names: Sequence[str]) -> Topic:
-    if not names:
-        return topic
-    others = tuple(name for name in names if name != topic.event_time)
-    return replace(topic, identity=others or (topic.event_time,), identity_has_time=topic.event_time in names)
+def _with_identity(table: SqlTable, proposal: Proposal, time: InferredField, notes: list[str]) -> SqlTable:
+    identity = proposal.identity.names
+    notes.append(proposal.identity.note)
+    # Each repetition of an event would be a conflict, because Kafka gives it a new timestamp.
+    ignores_conflicts = bool(identity) and time.name not in identity and time.path == TIMESTAMP
+    if ignores_conflicts:
+        notes.append("a repeated record has another timestamp, so on_conflict = 'ignore' keeps only the first of an id")
+    return replace(table, identity=identity, ignores_conflicts=ignores_conflicts)
 
 
 def _find_topic_kind(
@@ -252,7 +195,7 @@ def _find_topic_kind(
     return WITH_TOMBSTONES if has_tombstones else EVENTS
 
 
-def _find_field(fields: Sequence[InferredField], path: str, kind: Kind) -> InferredField | None:
+def _find_field(fields: Sequence[InferredField], path: str, kind: str) -> InferredField | None:
     """Return the field that all records have at a path, which may be in an envelope."""
     return next((f for f in fields if f.path in (path, f"{PAYLOAD}.{path}") and f.kind == kind and f.is_required), None)
 
@@ -288,7 +231,7 @@ def _infer_fields(documents: Sequence[dict[str, Any]], notes: list[str]) -> list
             notes.append(f"{path!r} is left out: a path cannot name it")
         elif (kind := _infer_kind(path, list(values.values()), notes)) is not None:
             texts = [cell_text(values[row]) if row in values else None for row in range(len(documents))]
-            if kind not in ("string", "strings", "doubles"):
+            if kind not in ("VARCHAR", "VARCHAR[]", "DOUBLE[]"):
                 texts = [text or None for text in texts]
             fields.append(
                 InferredField(
@@ -319,54 +262,54 @@ def _leaves(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
         yield path, value
 
 
-def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> Kind | None:
+def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> str | None:
     if any(isinstance(value, list) for value in values):
         items = [item for value in values for item in (value if isinstance(value, list) else [value])]
         if any(is_object(item) or isinstance(item, list) for item in items):
             notes.append(f"{path!r} is a list of objects and left out: explode={path!r} makes an event of each")
             return None
-        return "doubles" if items and all(map(_is_number, items)) else "strings"
+        return "DOUBLE[]" if items and all(map(_is_number, items)) else "VARCHAR[]"
     values = [value for value in values if value != ""]
     texts, words = [cell_text(value) for value in values], set(split_words(path))
     if not values:
-        return "string"
+        return "VARCHAR"
     if any(isinstance(value, bytes) for value in values) and not all(map(_is_text, texts)):
         notes.append(f"{path!r} has bytes that are no text, and is left out")
         return None
     if all(isinstance(value, EncodedTime) for value in values):
-        return "string" if values[0].kind == "time of day" else "time"
+        return "VARCHAR" if values[0].kind == "time of day" else TIMESTAMPTZ
     if _most(isinstance(value, bool) for value in values):
-        return "boolean"
+        return "BOOLEAN"
     is_numeric = _most(map(_is_number, values))
     has_numbers = is_numeric or _most(_has_only_digits(text) for text in texts)
     numbers = pa.array([text for text in texts if _has_only_digits(text)], pa.large_string())
     if (not has_numbers or may_be_epochs(path, numbers)) and _is_time(path, values, texts, notes):
-        return "time"
+        return TIMESTAMPTZ
     is_written = all(isinstance(value, str | int | float) for value in values)
     if is_written and (is_version := find_merged_versions(path, pa.array(texts))).any():
         version = texts[is_version.argmax()].decode(errors="replace")
-        notes.append(f"{path!r} is a string, because {version!r} would lose its last zero as a number")
-        return "string"
+        notes.append(f"{path!r} stays a text, because {version!r} would lose its last zero as a number")
+        return "VARCHAR"
     if is_numeric:
         return _infer_number_kind(path, [value for value in values if _is_number(value)], notes)
     strings = [text.decode(errors="replace") for text in texts]
     is_quoted_measure = not words & ID_WORDS and (words & _MEASURE_WORDS or any("." in text for text in strings))
-    return "double" if is_quoted_measure and _most(hold_numbers([text], ()) for text in strings) else "string"
+    return "DOUBLE" if is_quoted_measure and _most(hold_numbers([text], ()) for text in strings) else "VARCHAR"
 
 
-def _infer_number_kind(path: str, numbers: Sequence[Any], notes: list[str]) -> Kind:
+def _infer_number_kind(path: str, numbers: Sequence[Any], notes: list[str]) -> str:
     words = set(split_words(path))
     if any(map(_is_rounded_by_double, numbers)):
         is_whole = all(cell_text(number).lstrip(b"-").isdigit() for number in numbers)
         if not is_whole:
-            notes.append(f"{path!r} has more digits than a double: as a string, it would keep all of them")
+            notes.append(f"{path!r} has more digits than a double: as VARCHAR, it would keep all of them")
     elif words & ID_WORDS:  # pandas writes ids as 14620.0
         is_whole = all(float(number).is_integer() for number in numbers if not isinstance(number, int))
     else:
         is_whole = all(isinstance(number, int) for number in numbers) and not words & _MEASURE_WORDS
     if not is_whole:
-        return "double"
-    return "long" if all(abs(number) < 2**63 for number in numbers) else "string"
+        return "DOUBLE"
+    return "BIGINT" if all(abs(number) < 2**63 for number in numbers) else "VARCHAR"
 
 
 def _is_rounded_by_double(number: float | Decimal) -> bool:
@@ -378,43 +321,27 @@ def _is_rounded_by_double(number: float | Decimal) -> bool:
 def _is_time(path: str, values: Sequence[Any], texts: Sequence[bytes], notes: list[str]) -> bool:
     if all(isinstance(value, date) for value in values):
         return True
-    invalid = _parse_times(texts, TimeRules(UTC, time_format=AUTO))
-    if invalid.has_cause(Cause.UNCLEAR_DATE):
+    cells = _as_array(texts)
+    _, is_time = parse_times(cells, AUTO)
+    if (find_matches(cells, AMBIGUOUS_DATE) & ~is_time).any():
         notes.append(f'{path!r} may be a date: make it a timestamp, with time_format="day-first" or "month-first"')
         return False
-    return _most(invalid.good.tolist())
+    return _most(is_time)
 
 
-def _is_local(texts: Sequence[bytes | None]) -> bool:
-    invalid = _parse_times(texts, TimeRules(time_format=AUTO))
-    return invalid.has_cause(Cause.NO_ZONE)
-
-
-def _parse_times(texts: Sequence[bytes | None], rules: TimeRules) -> InvalidRows:
-    invalid = InvalidRows(len(texts))
-    readable = [text and text.decode(errors="replace") for text in texts]
-    times_from_text(spans_from_strings(readable), 1_000, rules, invalid, "")
-    return invalid
-
-
-def _read_times(texts: Sequence[bytes | None]) -> tuple[I64, Mask]:
-    """Return the epoch milliseconds of each text, and whether it is a time. Local times are read as UTC."""
-    invalid = InvalidRows(len(texts))
-    readable = [text and text.decode(errors="replace") for text in texts]
-    times = times_from_text(spans_from_strings(readable), 1_000, TimeRules(UTC, time_format=AUTO), invalid, "")
-    has_time = times.valid & invalid.good
-    return np.where(has_time, times.values, 0), has_time
+def _as_array(texts: Sequence[bytes | None]) -> pa.Array:
+    return pa.array([None if text is None else text.decode(errors="replace") for text in texts], pa.large_string())
 
 
 def _rank_time(time: InferredField) -> tuple[bool, ...]:
-    times_ms, _ = _read_times(time.texts)
+    times_ms, _ = parse_times(_as_array(time.texts), AUTO)
     return len(set(time.texts)) > 1, not are_dates(times_ms), *rank_time_name(time.path), names_time(time.path)
 
 
 def _choose_time(
     source: str, fields: Sequence[InferredField], timestamps: Sequence[int], notes: list[str]
 ) -> InferredField:
-    times = [f for f in fields if f.kind == "time" and _most(text is not None for text in f.texts)]
+    times = [f for f in fields if f.kind == TIMESTAMPTZ and _most(text is not None for text in f.texts)]
     if times:
         time = max(times, key=_rank_time)
         if others := [f.name for f in times if f is not time]:
@@ -427,7 +354,10 @@ def _choose_time(
         )
     notes.append("no field is clearly a time, so event_time is the timestamp of the Kafka record")
     return InferredField(
-        new_field_name("event_time", [f.name for f in fields]), TIMESTAMP, "time", [b"%d" % ms for ms in timestamps]
+        new_field_name("event_time", [f.name for f in fields]),
+        TIMESTAMP,
+        TIMESTAMPTZ,
+        [b"%d" % ms for ms in timestamps],
     )
 
 
@@ -436,9 +366,9 @@ def _with_epoch_units(source: External, fields: Sequence[InferredField], notes: 
     units: dict[str, TimeUnit] = {}
     for time in fields:
         texts = [text for text in time.texts if text]
-        if time.kind != "time" or time.path == TIMESTAMP or not all(map(_EPOCH.fullmatch, texts)):
+        if time.kind != TIMESTAMPTZ or time.path == TIMESTAMP or not all(map(_EPOCH.fullmatch, texts)):
             continue
-        if not _most(_parse_times(texts, TimeRules(UTC)).good.tolist()):  # dates without separators
+        if not _most(parse_times(_as_array(texts), None)[1]):  # dates without separators
             return source
         shown = Counter(_EPOCH_UNITS[bisect(SIZES, abs(float(text)))] for text in texts)
         units[time.path] = max(shown, key=shown.__getitem__)
@@ -455,26 +385,27 @@ def _infer_key_fields(fields: Sequence[InferredField], keys: Sequence[Any]) -> l
     """Return a field for each part of the record keys, with a type in which different keys stay different."""
     by_path = {f.path: f for f in fields}
     key_fields: list[InferredField] = []
-    for path, values in find_key_columns(keys, {f.path: f.texts for f in fields}).items():
+    for path, values in _find_key_columns(keys, {f.path: f.texts for f in fields}).items():
         texts = list(map(cell_text, values))
         known = by_path.get(path)
         is_whole = all(type(value) is int and abs(value) < 2**63 for value in values)
-        kind: Kind = "long" if is_whole else "string"
+        kind = "BIGINT" if is_whole else "VARCHAR"
         if known is None:
             name = "record_key" if path in (KEY, f"{KEY}.value") else path.removeprefix(f"{KEY}.")
             known = InferredField(new_field_name(name, [f.name for f in (*fields, *key_fields)]), path, kind, texts)
-        key_fields.append(replace(known, kind=kind) if known.kind == "double" else known)
+        key_fields.append(replace(known, kind=kind) if known.kind == "DOUBLE" else known)
     return key_fields
 
 
 def _find_record_key(fields: Sequence[InferredField], key_fields: Sequence[InferredField]) -> InferredField | None:
     """Return the first part of the record keys that a table can have as its key."""
-    candidates = [f for f in fields if f.kind in ("string", "long") and _most(map(bool, f.texts))]
+    candidates = [f for f in fields if f.kind in ("VARCHAR", "BIGINT") and _most(map(bool, f.texts))]
     return next((part for part in key_fields if part in candidates or part.path.startswith(KEY)), None)
 
 
-def try_on_sample(converter: Converter, batches: Sequence[RecordColumns]) -> str:
-    """Return a note that says how many records fit."""
+def try_on_sample(table: SqlTable, record_format: RecordFormat, batches: Sequence[RecordColumns]) -> str:
+    """Return a note that says how many records fit a table."""
+    converter = Converter(table_topic(table), table_schema(table), record_format, 0)
     errors = [error for records in batches for error in converter.convert(records).errors]
     total = sum(int((records.value.length >= 0).sum()) for records in batches)
     if not errors:
@@ -497,3 +428,38 @@ def _has_only_digits(text: bytes) -> bool:
 
 def _is_text(data: bytes) -> bool:
     return "\ufffd" not in data.decode(errors="replace")
+
+
+def _find_key_columns(keys: Sequence[Any], columns: Mapping[str, Sequence[bytes | None]]) -> dict[str, list[Any]]:
+    """Return the path of each part of the record keys, with its values; nothing unless all keys have the same parts.
+
+    ``columns`` has the texts at each path of the records' values. A part that is among them is read from there.
+    """
+    fields = list(map(as_key_fields, keys))
+    names = list(dict.fromkeys(name for key in fields for name in _list_paths(key)))
+    is_plain = not any(isinstance(key, dict) for key in keys)
+    parts = {}
+    for name in names:
+        values = [find_value(key, name) for key in fields]
+        if not all(map(_is_usable, values)):
+            return {}
+        texts = list(map(cell_text, values))
+        # A tombstone has only its key, whose fields are found by their names.
+        candidates = (path for path in columns if is_plain or name in (path, path.rpartition(".")[2]))
+        in_key = KEY if all(isinstance(key, bytes) for key in keys) else f"{KEY}.{name}"
+        parts[next((path for path in candidates if columns[path] == texts), in_key)] = values
+    return parts
+
+
+def _list_paths(key: Mapping[str, Any]) -> list[str]:
+    paths = []
+    for name, value in key.items():
+        paths += [f"{name}.{inner}" for inner in _list_paths(value)] if is_object(value) else [name]
+    return paths
+
+
+def _is_usable(value: Any) -> bool:
+    if isinstance(value, bytes):
+        text = value.decode(errors="replace")
+        return bool(text) and text.isprintable() and "\ufffd" not in text
+    return value is not None and not isinstance(value, list)

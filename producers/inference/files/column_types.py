@@ -1,4 +1,4 @@
-"""The SQL type for a column of a file: one in which the import accepts all its values, and changes none."""
+"""Chooses the SQL type of a file's column, so that the import accepts all of its values and changes none."""
 
 import shlex
 from collections.abc import Iterator, Sequence, Set
@@ -37,9 +37,9 @@ from fluvial.producers.files.column_names import (
 )
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.rejections import InvalidRows, quoted
-from fluvial.producers.files.suggest.file_columns import FileColumn
 from fluvial.producers.files.value_changes import PADDED, find_merged_versions, find_respelled_numbers, find_rounded
 from fluvial.producers.inference.event_times import may_be_epochs
+from fluvial.producers.inference.files.file_columns import FileColumn
 
 # Most types that do not fit fail on these, so the other values need not be converted.
 FIRST_VALUES = 100

@@ -1,14 +1,11 @@
-"""The ways in which a file may hold several readings in one line: in lists, or in columns named by times or sensors."""
+"""Finds the ways in which a line of a file may hold several rows: in lists, or in columns that are named by times."""
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from fluvial.producers.convert.units import unit_in_name
-from fluvial.producers.files.column_names import QUANTITY_NAME, STATISTIC, has_name, names_sensor
-from fluvial.producers.files.csv_file import CsvFile
 from fluvial.producers.files.derived_columns import time_column_range
 from fluvial.producers.files.formats import RECORD_FORMATS, FileOptions, detect_format, open_reader, open_records
 from fluvial.producers.files.input_files import InputFile
@@ -18,15 +15,13 @@ MAX_NESTING, MAX_LISTS, SAMPLE_RECORDS = 3, 6, 20
 
 
 def reshaping_options(file: InputFile, options: FileOptions) -> list[FileOptions]:
-    """Return the options with each value of --time-columns, --sensor-columns or --explode that may fit the file."""
+    """Return the options with each value of --time-columns or --explode that may fit the file."""
     if options.explode or options.time_columns or options.sensor_columns:
         return []
     source = open_reader(file, options)
     columns = time_column_range(source.available())
     if columns is not None:
         return [replace(options, time_columns=columns)]
-    if isinstance(source, CsvFile):
-        return [replace(options, sensor_columns=sensors) for sensors in _possible_sensors(source.name_rows)]
     if (options.kind or detect_format(file, options.encoding)) not in RECORD_FORMATS:
         return []
     return list(islice(_exploded(file, options), MAX_LISTS))
@@ -58,20 +53,6 @@ def _count_rows(record: Record, paths: str) -> int:
         return len(explode(record, paths.split(",")))
     except UnequalListsError:
         return 0
-
-
-def _possible_sensors(name_rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield the names in the upper or the lower rows of a header, unless they say what is measured."""
-    for split in range(1, len(name_rows)):
-        for rows in (name_rows[:split], name_rows[split:]):
-            sensors = dict.fromkeys(" ".join(" ".join(parts).split()) for parts in zip(*rows, strict=True))
-            if all(sensors) and not any("," in sensor for sensor in sensors) and not any(map(_names_metrics, rows)):
-                yield ",".join(sensors)
-
-
-def _names_metrics(row: Sequence[str]) -> bool:
-    metrics = [name for name in row if QUANTITY_NAME.search(name) or has_name(name, STATISTIC) or unit_in_name(name)]
-    return 2 * sum(not names_sensor(name) for name in metrics) >= len(row)
 
 
 def _exploded(file: InputFile, options: FileOptions) -> Iterator[FileOptions]:

@@ -1,4 +1,4 @@
-"""All values of some files, column by column, for the choice of types and keys."""
+"""Reads all values of some files, column by column, so that types and keys can be chosen."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -16,7 +16,6 @@ from fluvial.producers.convert.written_values import WrittenNumber
 from fluvial.producers.files.formats import detect_format
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import Chunk, ImportFileError, SourceFile
-from fluvial.producers.files.suggest.sample import SAMPLE_ROWS, Sample
 from fluvial.producers.files.written_cells import restore_numbers
 
 # The size of the cells in memory, at which reading stops.
@@ -47,11 +46,6 @@ class FileColumn:
     def find_texts(self, texts: Sequence[str]) -> set[str]:
         """Return the texts that the column has, among some."""
         return set(self.distinct.filter(pc.is_in(self.distinct, pa.array(texts, self.distinct.type))).to_pylist())
-
-    @property
-    def is_unique(self) -> bool:
-        """Whether all rows differ."""
-        return len(self.distinct) == len(self.positions)
 
 
 def read_columns(sources: Sequence[SourceFile], notes: list[str]) -> dict[str, FileColumn]:
@@ -88,14 +82,6 @@ def read_columns(sources: Sequence[SourceFile], notes: list[str]) -> dict[str, F
         positions = np.asarray(encoded.indices, np.int64)
         columns[path] = FileColumn(path, encoded.dictionary, positions, frozenset(arrow_types[path]))
     return columns
-
-
-def draw_sample(columns: Sequence[FileColumn], nulls: Sequence[str]) -> Sample:
-    """Return rows from all over some columns."""
-    row_count = len(columns[0].positions) if columns else 0
-    rows = np.linspace(0, row_count - 1, min(row_count, SAMPLE_ROWS)).round().astype(np.int64)
-    cells = {column.path: column.distinct.take(column.positions[rows]).to_pylist() for column in columns}
-    return Sample(cells, frozenset(), nulls)
 
 
 def _read_chunks(

@@ -4,27 +4,34 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.base.formats.columnar.records import I64
 from fluvial.producers.convert.time_formats import AUTO, SPREADSHEET
 from fluvial.producers.convert.times import parse_zone
 from fluvial.producers.convert.values import DEFAULT_NULLS
 from fluvial.producers.files.column_names import new_field_name
 from fluvial.producers.files.import_plan import EVENT_TIME, ImportRequest
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
-from fluvial.producers.files.suggest.column_types import choose_type, explain_type
-from fluvial.producers.files.suggest.event_time import (
+from fluvial.producers.files.table_columns import find_symbols, match_columns, remove_symbol
+from fluvial.producers.files.value_changes import NULL_MARKERS
+from fluvial.producers.inference.columns import NULL, SampledColumn
+from fluvial.producers.inference.event_times import is_local
+from fluvial.producers.inference.files.column_types import choose_type, explain_type, read_numbers
+from fluvial.producers.inference.files.file_columns import FileColumn, read_columns
+from fluvial.producers.inference.files.notation import DecimalChoice, choose_date_order, choose_decimal, choose_nulls
+from fluvial.producers.inference.files.times import (
+    ASSUMED_UTC,
+    UNKNOWN_ZONE,
+    TimeChoice,
+    TimeNeed,
     choose_time,
     find_untimed_rows,
     read_times,
 )
-from fluvial.producers.files.suggest.file_columns import read_columns
-from fluvial.producers.files.suggest.notation import DecimalChoice, choose_date_order, choose_decimal, choose_nulls
-from fluvial.producers.files.suggest.sampled_columns import sample_column
-from fluvial.producers.files.suggest.times import ASSUMED_UTC, UNKNOWN_ZONE, TimeChoice, is_local
-from fluvial.producers.files.table_columns import find_symbols, match_columns, remove_symbol
-from fluvial.producers.inference.columns import SampledColumn
 from fluvial.producers.inference.grains import name_zone
 from fluvial.producers.inference.identities import choose_primary_key, lists_entities
 from fluvial.producers.inference.labels import list_labels
@@ -37,25 +44,37 @@ from fluvial.producers.inference.proposals import (
     propose_for_events,
     propose_for_rows,
 )
+from fluvial.producers.inference.statements import InferredTable, format_table
 from fluvial.producers.inference.vocabulary import BIRTH_WORDS, mentions
-from fluvial.producers.table_text import format_table
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
 
 
 @dataclass(frozen=True, slots=True)
-class FileTable:
-    """A table for some files.
+class FileContent:
+    """What the rows of some files have shown, before a key and a view are chosen.
 
     Attributes:
-        options: what their import needs besides the user's options, quoted for a shell.
+        time: how the time of the rows is read, or None if they have none.
+        columns: all other columns, with only the rows that have a time.
+        times_ms: the time of each of these rows.
+        request: the user's options, together with the format of times and the decimal separator that were chosen.
         notes: sentences about what the files do not prove.
-        view: a first view of it.
     """
 
-    table: SqlTable
-    options: tuple[str, ...]
-    notes: tuple[str, ...]
-    view: FirstView
+    time: TimeChoice | None
+    columns: Sequence[SampledColumn]
+    times_ms: I64
+    request: ImportRequest
+    notes: Sequence[str]
+
+
+def describe_content(sources: Sequence[SourceFile], request: ImportRequest) -> FileContent:
+    """Return the time and the other columns of some files.
+
+    Raises:
+        ImportFileError: they have no rows.
+    """
+    return _Inference(sources, request, TimeNeed.REQUIRED).describe()
 
 
 def suggest_table(name: str, sources: Sequence[SourceFile], request: ImportRequest) -> str:
@@ -72,38 +91,44 @@ def suggest_table(name: str, sources: Sequence[SourceFile], request: ImportReque
     )
 
 
-def infer_table(name: str, sources: Sequence[SourceFile], request: ImportRequest) -> FileTable:
+def infer_table(name: str, sources: Sequence[SourceFile], request: ImportRequest) -> InferredTable:
     """Return a table that holds all values of these files. What can be read in several ways stays a text.
 
     Raises:
         ImportFileError: they have no rows.
     """
-    return _Inference(sources, request).infer(name)
+    return _Inference(sources, request, TimeNeed.OPTIONAL).infer(name)
 
 
 class _Inference:
     """Makes one decision after another. ``_request`` has the user's options and those decided so far."""
 
-    def __init__(self, sources: Sequence[SourceFile], request: ImportRequest) -> None:
+    def __init__(self, sources: Sequence[SourceFile], request: ImportRequest, need: TimeNeed) -> None:
         self._sources = sources
         self._given = request
         self._request = request
         self._notes: list[str] = []
         self._file_columns = read_columns(sources, self._notes)
-        # By what --map would name as their source.
+        # The keys are what --map would name as the source of each column.
         self._table_columns: dict[str, SqlColumn] = {}
-
-    def infer(self, name: str) -> FileTable:
-        time = self._choose_time()
+        self._time = self._choose_time(need)
         values = self._list_values()
-        types = self._choose_types(values, time)
-        for path, sql_type in types.items():
+        self._types = self._choose_types(values, self._time)
+        for path, sql_type in self._types.items():
             self._add_column(path, path, sql_type)
-        others = [
-            sample_column(column, values[path], self._table_columns[path], self._request)
+        self._others = [
+            _sample_column(column, values[path], self._table_columns[path], self._request)
             for path, column in self._file_columns.items()
-            if time is None or path not in time.columns
+            if self._time is None or path not in self._time.columns
         ]
+
+    def describe(self) -> FileContent:
+        if self._time is None:
+            return FileContent(None, [], np.zeros(0, np.int64), self._request, self._notes)
+        return FileContent(self._time, *self._select_timed_rows(self._others, self._time), self._request, self._notes)
+
+    def infer(self, name: str) -> InferredTable:
+        time, types, others = self._time, self._types, self._others
         table = SqlTable(name, name, ())
         key = choose_primary_key(list_labels(others), name)
         is_date = time is not None and [types[path] for path in time.columns] == ["DATE"]
@@ -114,13 +139,15 @@ class _Inference:
         else:
             table, view = self._propose_event_table(table, others, time)
         options = tuple(self._list_options(types, time if table.time and not is_date else None))
-        notes = tuple("".join(c if c.isprintable() else " " for c in note) for note in self._notes)
-        return FileTable(replace(table, columns=tuple(self._table_columns.values())), options, notes, view)
+        notes = tuple(
+            "".join(c if c.isprintable() else " " for c in note) for note in (*self._notes, *view.list_notes())
+        )
+        return InferredTable(replace(table, columns=tuple(self._table_columns.values())), view, name, notes, options)
 
-    def _choose_time(self) -> TimeChoice | None:
+    def _choose_time(self, need: TimeNeed) -> TimeChoice | None:
         request, columns = self._request, self._file_columns
         order = None if request.times.only_format else choose_date_order(list(columns.values()), request.nulls)
-        time = choose_time(columns, self._sources, request, order, self._notes)
+        time = choose_time(columns, self._sources, request, order, need, self._notes)
         time_format = order or request.times.time_format
         # One format serves all columns. An order of dates also accepts ISO 8601, but no epoch numbers.
         if time and (not order or time.time_format != AUTO or find_untimed_rows(columns, time.columns, order).any()):
@@ -161,8 +188,8 @@ class _Inference:
         # Dates stay dates, which need no zone.
         is_date = self._table_columns[time_source].type == "DATE"
         time_name = self._require(time_source, "DATE" if is_date else TIMESTAMPTZ)
-        timed_columns, times = self._select_timed_rows(columns, time)
-        proposal = propose_for_events(timed_columns, times, TableCoverage.WHOLE)
+        timed_columns, times_ms = self._select_timed_rows(columns, time)
+        proposal = propose_for_events(timed_columns, EventTimes(time_name, times_ms), TableCoverage.WHOLE)
         for column in columns:
             if column.name == proposal.key:
                 self._require(column.path, column.type)
@@ -190,13 +217,10 @@ class _Inference:
             )
         return table, propose_for_rows(columns, table.primary_key)
 
-    def _select_timed_rows(
-        self, columns: Sequence[SampledColumn], time: TimeChoice
-    ) -> tuple[list[SampledColumn], EventTimes]:
+    def _select_timed_rows(self, columns: Sequence[SampledColumn], time: TimeChoice) -> tuple[list[SampledColumn], I64]:
         times_ms, has_time = read_times(self._file_columns, time.columns, time.time_format)
-        name = self._table_columns[",".join(time.columns)].name
         timed_columns = list(columns) if has_time.all() else [column.select(has_time) for column in columns]
-        return timed_columns, EventTimes(name, times_ms[has_time])
+        return timed_columns, times_ms[has_time]
 
     def _name_view_zone(self, time: TimeChoice) -> str | None:
         """Return the zone in which the import will read local times, unless that is UTC or unknown."""
@@ -244,3 +268,31 @@ class _Inference:
                 self._notes.append(ASSUMED_UTC)
                 return "UTC"
         return None
+
+
+def _sample_column(column: FileColumn, values: pa.Array, declared: SqlColumn, request: ImportRequest) -> SampledColumn:
+    """Return a column as the table will have it. ``values`` are its different texts, without nulls and symbols."""
+    if declared.type in ("JSON", "BLOB") or declared.type.endswith("[]") or pa.uuid() in column.arrow_types:
+        # These values were not read, so no two rows are known to be equal.
+        return SampledColumn(declared.name, column.path, declared.type, np.arange(len(column.positions)), values)
+    has_value = np.asarray(pc.is_in(column.distinct, column.list_values(request.nulls)))
+    encoded = _normalize(column, values, declared.type, request).dictionary_encode()
+    codes = np.full(len(column.distinct), NULL, np.int64)
+    codes[has_value] = np.asarray(encoded.indices.fill_null(NULL))
+    return SampledColumn(declared.name, column.path, declared.type, codes[column.positions], encoded.dictionary)
+
+
+def _normalize(column: FileColumn, values: pa.Array, sql_type: str, request: ImportRequest) -> pa.Array:
+    """Return texts that are equal if the table has the same value for them, or null if they may mean none."""
+    if sql_type == "UUID":
+        return pc.utf8_lower(values)
+    if sql_type == "VARCHAR":
+        return _without(values, NULL_MARKERS) if request.nulls == DEFAULT_NULLS else values
+    numbers = read_numbers(values, request.decimal if pa.string() in column.arrow_types else None)
+    if numbers is None:
+        return values
+    return pc.replace_substring_regex(numbers, r"\.0*$", "") if sql_type == "BIGINT" else numbers
+
+
+def _without(values: pa.Array, texts: Sequence[str]) -> pa.Array:
+    return pc.if_else(pc.is_in(values, pa.array(list(texts), values.type)), None, values)

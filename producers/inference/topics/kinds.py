@@ -1,4 +1,4 @@
-"""Recognise from a sample whether a topic has events, or changes of something that has a current state. Pure."""
+"""Recognises from a sample whether a topic has events, or changes of something that has a current state."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ class TopicKind:
     """What the records of a topic are.
 
     Attributes:
-        description: the same for people.
+        description: how a note names this kind.
         has_changes: whether a record can replace or delete an earlier one, so that sums over records mean nothing.
         operation: the path that tells inserts, updates and deletions apart.
         changed_at: the path of the time of a change.

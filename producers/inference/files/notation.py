@@ -1,4 +1,4 @@
-"""How a file writes numbers, dates and missing values. Each is decided once, from all values of all columns."""
+"""Decides how a file writes numbers, dates and missing values. Each is decided once, from all values of all columns."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -10,9 +10,9 @@ from fluvial.producers.convert.time_formats import AMBIGUOUS_DATE, DAY_FIRST, MO
 from fluvial.producers.convert.values import DEFAULT_NULLS, DecimalSeparator, has_thousands_with_points
 from fluvial.producers.files.column_formats import find_matches
 from fluvial.producers.files.column_names import is_code_name
-from fluvial.producers.files.suggest.column_types import FIRST_VALUES, read_numbers
-from fluvial.producers.files.suggest.file_columns import FileColumn
 from fluvial.producers.files.value_changes import NULL_MARKERS
+from fluvial.producers.inference.files.column_types import FIRST_VALUES, read_numbers
+from fluvial.producers.inference.files.file_columns import FileColumn
 
 
 @dataclass(frozen=True, slots=True)

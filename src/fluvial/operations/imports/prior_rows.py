@@ -7,7 +7,7 @@ from fluvial.stream_apps.views.deployment.table_reader import PendingRead, Store
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 
-class FormerRows:
+class PriorRows:
     """The rows of a table at the creation of this object. Blocking.
 
     Writing must work without access to the stored table, so only its methods raise a `FluvialError`.

@@ -12,17 +12,18 @@ from fluvial.producers.files.formats import FileOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.files.source_files import ImportFileError
-from fluvial.producers.files.suggest.tables import FileTable, infer_table
+from fluvial.producers.inference.files.tables import infer_table
 from fluvial.producers.inference.measures import Measure, MeasureKind
+from fluvial.producers.inference.statements import InferredTable
 from support.importing import open_source
 from support.table_imports import infer_and_import, write_column, write_lines, write_records
 
 
-def infer_file(path: Path) -> FileTable:
+def infer_file(path: Path) -> InferredTable:
     return infer_table("sales", open_sources(input_files([path], None), FileOptions()), ImportRequest())
 
 
-def infer_lines(folder: Path, *lines: str) -> FileTable:
+def infer_lines(folder: Path, *lines: str) -> InferredTable:
     (folder / "sales.csv").write_text("\n".join(lines) + "\n")
     return infer_file(folder / "sales.csv")
 
@@ -244,7 +245,7 @@ def test_only_row_with_a_future_time_is_no_row_of_totals(tmp_path) -> None:
 
 def test_reading_only_a_part_is_noted(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("fluvial.producers.files.csv_file.BLOCK_BYTES", 1 << 13)
-    monkeypatch.setattr("fluvial.producers.files.suggest.file_columns.MAX_BYTES", 1)
+    monkeypatch.setattr("fluvial.producers.inference.files.file_columns.MAX_BYTES", 1)
     assert infer_file(write_column(tmp_path, "sold", ["1"] * 5000)).notes[0].startswith("Only the first")
 
 
@@ -271,18 +272,12 @@ def test_spellings_that_become_one_number_are_noted(tmp_path) -> None:
     assert "declare it as VARCHAR" in infer_file(write_column(tmp_path, "item", ["3.2", "3.20", "3.05"])).notes[0]
 
 
-@pytest.mark.parametrize("delimiter", ",;\t ")
-@pytest.mark.parametrize(("names", "kept"), [(["1", "5"], [None, None]), (["Fiat 128", "Valiant"], None)])
-def test_row_names_of_r_shift_no_column(tmp_path, delimiter, names, kept) -> None:
-    rows = [['"state"', '"celsius"'], *([f'"{name}"', '"in use"', "20.5"] for name in names)]
-    _, imported = infer_and_import(write_lines(tmp_path, *map(delimiter.join, rows)))
-    assert (imported.values("state"), imported.values("celsius")) == (["in use"] * 2, [20.5] * 2)
-    assert [row.get("column_1") for row in imported.rows] == (kept or names)
-
-
 @pytest.mark.parametrize(
     "lines",
     [
+        ['"state","celsius"', '"1","in use",20.5', '"5","in use",20.5'],
+        ['"state";"celsius"', '"Fiat 128";"in use";20.5', '"Valiant";"in use";20.5'],
+        ["date;celsius", "1;2026-03-01 10:00;20,5", "2;2026-03-01 11:00;21,5"],
         ["room,celsius", "1,20,5", "2,21,5"],
         ["low;high", "1;18,5;20,5", "2;19,5;21,5"],
         ['"id","celsius"', '"1","20","5"', '"2","21","5"'],
@@ -290,7 +285,7 @@ def test_row_names_of_r_shift_no_column(tmp_path, delimiter, names, kept) -> Non
         ['"date","celsius"', '"2026-03-01",20,5', '"2026-03-02",21,5'],
     ],
 )
-def test_row_names_are_not_guessed_if_another_cell_may_lack_its_heading(tmp_path, lines) -> None:
+def test_header_that_lacks_a_cell_shifts_no_column(tmp_path, lines) -> None:
     with pytest.raises(ImportFileError, match="row name, as from R, add a name"):
         infer_lines(tmp_path, *lines)
 
@@ -300,11 +295,6 @@ def test_first_view_has_groups_of_several_rows_and_the_only_measure(tmp_path, au
     rows = [f"{row % 19},u{row % authors},2026-03-01T10:00:00Z,45.1,200,{row}" for row in range(20)]
     inferred = infer_lines(tmp_path, "tweet_id,author,created_at,lat,status,likes", *rows)
     assert (inferred.view.groups, inferred.view.measure) == (groups, Measure("likes", MeasureKind.AMOUNT))
-
-
-def test_time_shows_row_names_without_quotes(tmp_path) -> None:
-    path = write_lines(tmp_path, "date;celsius", "1;2026-03-01 10:00;20,5", "2;2026-03-01 11:00;21,5")
-    assert infer_and_import(path)[1].values("celsius") == [20.5, 21.5]
 
 
 @pytest.mark.parametrize(

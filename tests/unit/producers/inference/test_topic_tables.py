@@ -6,24 +6,24 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration
+from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.base.transport.messages import PlainRecord
-from fluvial.cli.infer import sql_text
-from fluvial.producers.external.inference import Suggestion, suggest
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.sampling import InferenceError, detect_format
-from support.external import NOON, NOON_MS, TIME, source_records
+from fluvial.producers.inference.statements import InferredTable
+from fluvial.producers.inference.topics.tables import infer_topic_table
+from support.external import NOON, NOON_MS, source_records
 
 
-def suggested(documents: list[dict[str, Any]], key: str = "", timestamp: int = NOON_MS) -> Suggestion:
+def suggested(documents: list[dict[str, Any]], key: str = "", timestamp: int = NOON_MS) -> InferredTable:
     """Return the suggestion, after checking that its text declares a table with the same source and fields."""
     records = [
         PlainRecord(i, timestamp, str(document[key]).encode() if key else None, json.dumps(document).encode())
         for i, document in enumerate(documents)
     ]
-    suggestion = suggest("shop-orders.v1", "json", JsonFormat(), [source_records(records)], None)
-    [table] = Declaration.from_sql(sql_text(suggestion)).tables
-    assert table.source == suggestion.topic.source
-    assert [column.name for column in table.columns] == [field["name"] for field in suggestion.schema["fields"]]
+    suggestion = infer_topic_table("shop-orders.v1", "json", JsonFormat(), [source_records(records)], None)
+    [table] = Declaration.from_sql(suggestion.sql).tables
+    assert (table.source, table.columns) == (suggestion.table.source, suggestion.table.columns)
     return suggestion
 
 
@@ -48,39 +48,39 @@ def test_types_key_and_time_follow_from_the_sample() -> None:
         for i in range(4)
     ]
     suggestion = suggested(documents, "key")
-    assert {field["name"]: field["type"] for field in suggestion.schema["fields"]} == {
-        "customerId": ["null", "long"],
-        "order_number": "string",
-        "order_createdAt": TIME,
-        "order_shipped": ["null", TIME],
-        "store": "string",
-        "price": "double",
-        "amount": "double",
-        "items": "long",
-        "phone": "long",
-        "zip": "string",
-        "gift": "boolean",
-        "tags": {"type": "array", "items": "string"},
-        "grosse": "double",
-        "key": "string",
+    assert {column.name: column.type for column in suggestion.table.columns} == {
+        "customerId": "BIGINT",
+        "order_number": "VARCHAR",
+        "order_createdAt": TIMESTAMPTZ,
+        "order_shipped": TIMESTAMPTZ,
+        "store": "VARCHAR",
+        "price": "DOUBLE",
+        "amount": "DOUBLE",
+        "items": "BIGINT",
+        "phone": "BIGINT",
+        "zip": "VARCHAR",
+        "gift": "BOOLEAN",
+        "tags": "VARCHAR[]",
+        "grosse": "DOUBLE",
+        "key": "VARCHAR",
     }
-    topic = suggestion.topic
-    assert (topic.key, topic.event_time, suggestion.view.groups) == ("order_number", "order_createdAt", ("store",))
-    assert "explode='lines'" in suggestion.notes[0]
+    table = suggestion.table
+    assert (table.key, table.time, suggestion.view.groups) == ("order_number", "order_createdAt", ("store",))
+    assert "explode='lines'" in suggestion.notes[1]
     assert suggestion.notes[-1] == "all 4 sampled records fit"
 
 
 def test_guesses_are_named() -> None:
     assert "without a zone" in " ".join(suggested([{"id": 1, "at": "2026-03-01 12:00:00"}]).notes)
     unclear = suggested([{"id": 1, "day": "01/02/2026"}])
-    assert unclear.topic.source is not None
-    assert unclear.topic.source.fields == {"event_time": "$timestamp"}
-    assert "day-first" in unclear.notes[0]
+    assert unclear.table.source is not None
+    assert unclear.table.source.fields == {"event_time": "$timestamp"}
+    assert "day-first" in unclear.notes[1]
 
 
 def test_a_few_broken_records_do_not_decide_a_type() -> None:
     suggestion = suggested([{"at": NOON, "speed": 1.5}] * 99 + [{"at": NOON, "speed": "fast"}])
-    assert suggestion.schema["fields"][1] == {"name": "speed", "type": "double"}
+    assert suggestion.table.columns[1].type == "DOUBLE"
     assert suggestion.notes[-1].startswith("1 of 100 sampled records would become dead letters, such as: field speed")
 
 
@@ -125,18 +125,20 @@ def test_change_data_gets_a_warning_and_no_sum(
     document: dict[str, Any], kind: str, group: str | None, event_time: str
 ) -> None:
     suggestion = suggested([document])
-    assert "sum(" not in sql_text(suggestion)
-    assert kind in suggestion.kind.description
-    assert "sums count a row repeatedly" in sql_text(suggestion)
-    assert (suggestion.view.groups, suggestion.topic.event_time) == ((group,) if group else (), event_time)
-    assert "schema_type" not in sql_text(suggestion)
+    assert "sum(" not in suggestion.sql
+    assert kind in suggestion.notes[0]
+    assert "sums count a row repeatedly" in suggestion.sql
+    assert (suggestion.view.groups, suggestion.table.time) == ((group,) if group else (), event_time)
+    assert "schema_type" not in suggestion.sql
 
 
 def test_tombstones_and_compaction_show_that_records_replace_each_other() -> None:
     order = {"id": 1, "amount": 9.5, "at": NOON}
 
     def suggest_total(values: list[Any], cleanup_policy: str) -> str | None:
-        measure = suggest("orders", "json", JsonFormat(), [source_records(values)], None, cleanup_policy).view.measure
+        measure = infer_topic_table(
+            "orders", "json", JsonFormat(), [source_records(values)], None, cleanup_policy
+        ).view.measure
         return measure and measure.name
 
     assert suggest_total([order], "delete") == "amount"
@@ -148,12 +150,12 @@ def test_logical_types_decide_the_types_of_fields() -> None:
     types = {"sold": "io.debezium.time.Timestamp", "due": "io.debezium.time.Date", "opens": "io.debezium.time.Time"}
     schema = {"type": "struct", "fields": [{"field": field, "name": name} for field, name in types.items()]}
     suggestion = suggested([{"schema": schema, "payload": {"sold": NOON_MS, "due": 20_514, "opens": 0}}])
-    assert [field["type"] for field in suggestion.schema["fields"]] == [TIME, TIME, "string"]
+    assert [column.type for column in suggestion.table.columns] == [TIMESTAMPTZ, "DATE", "VARCHAR"]
     assert "without a zone" in " ".join(suggestion.notes)
 
 
 def test_the_unit_of_epoch_numbers_is_declared_for_each_column() -> None:
-    assert suggested([{"at": NOON_MS}]).topic.source.time_unit == "ms"
+    assert suggested([{"at": NOON_MS}]).table.source.time_unit == "ms"
     suggestion = suggested([{"at": NOON_MS, "created": NOON_MS // 1_000}])
-    assert suggestion.topic.source.logical_types == {"at": "ms", "created": "s"}
+    assert suggestion.table.source.logical_types == {"at": "ms", "created": "s"}
     assert suggestion.notes[-1] == "all 1 sampled records fit"

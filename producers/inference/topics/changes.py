@@ -1,4 +1,4 @@
-"""Suggest a changing table for a sample of a database's changes. Pure."""
+"""Infers a changing table from a sample of a database's changes, whichever tool has written them."""
 
 import re
 from collections import Counter
@@ -7,20 +7,24 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+import numpy as np
+
 from fluvial.base.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.base.formats.columnar.records import RecordColumns
-from fluvial.producers.external.cells import RecordFormat
-from fluvial.producers.external.conversion import Converter
-from fluvial.producers.external.inference import find_exact_type, try_on_sample
+from fluvial.producers.external.cells import RecordFormat, find_value
+from fluvial.producers.external.envelopes import read_envelope
+from fluvial.producers.external.json_schemas import is_envelope, without_envelope
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.placeholders import is_unavailable
-from fluvial.producers.external.sampled_changes import SampledChange, read_changes
+from fluvial.producers.external.row_images import is_envelope_name
+from fluvial.producers.external.tombstones import read_keys
 from fluvial.producers.files.column_names import new_field_name
 from fluvial.producers.inference.columns import encode_values
-from fluvial.producers.inference.proposals import FirstView, propose_for_rows
-from fluvial.stream_apps.declare.external import External, Format
+from fluvial.producers.inference.proposals import propose_for_rows
+from fluvial.producers.inference.statements import InferredTable
+from fluvial.producers.inference.topics.tables import find_exact_type, try_on_sample
+from fluvial.stream_apps.declare.external import SOURCE, External, Format
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 
 _TIME_TYPES = {"instant": TIMESTAMPTZ, "wall clock": "TIMESTAMP", "time of day": "TIME"}
 _PLAIN_TYPES = {bool: "BOOLEAN", int: "BIGINT", int | float: "DOUBLE", bytes: "BLOB", datetime: TIMESTAMPTZ}
@@ -32,30 +36,85 @@ UNTYPED_NOTE = (
 
 
 @dataclass(frozen=True, slots=True)
-class TableSuggestion:
-    """A table, a first view of it, and what the user should check."""
+class SampledChange:
+    """One changed row.
 
-    table: SqlTable
-    view: FirstView
-    notes: Sequence[str]
+    Attributes:
+        key: the names of its primary key, as far as the record tells them.
+        place: the values that say from which table it is, by their paths.
+        prefix: what the paths of its columns begin with.
+        explode: the path of the list that it is in.
+        is_event: whether it is a whole change event of Debezium.
+        has_types: whether its decimals and times are recognisable as such.
+    """
+
+    row: dict[str, Any]
+    key: tuple[str, ...]
+    place: tuple[tuple[str, str], ...]
+    is_deletion: bool
+    has_types: bool
+    prefix: str = ""
+    explode: str | None = None
+    is_event: bool = False
 
 
-def suggest_change_table(
+def _read_changes(record_format: RecordFormat, batches: Sequence[RecordColumns]) -> list[SampledChange]:
+    """Return the changes; none unless most records have one."""
+    by_record = []
+    for records in batches:
+        keys = read_keys(records, np.arange(len(records)), record_format)
+        values = record_format.decode(records)[0]
+        by_record += [list(_read_record(value, key)) for value, key in zip(values, keys, strict=True) if value]
+    has_majority = 2 * sum(map(bool, by_record)) > len(by_record)
+    return [change for changes in by_record for change in changes] if has_majority else []
+
+
+def _read_record(value: dict[str, Any], key: Any) -> Iterator[SampledChange]:
+    content = without_envelope(value)
+    if not isinstance(content, dict):
+        return
+    key_names = tuple(name for name in key if not is_envelope_name(name)) if isinstance(key, dict) else ()
+    if "op" in content and isinstance(row := content.get("after") or content.get("before"), dict):
+        place = _read_place({SOURCE: content.get("source")}, f"{SOURCE}.", ("db", "schema", "table"))
+        yield SampledChange(row, key_names, place, content["op"] == "d", is_envelope(value), is_event=True)
+    elif (envelope := read_envelope(value)) and envelope.is_flattened:
+        row = {name: inner for name, inner in content.items() if not is_envelope_name(name)}
+        place = _read_place(value, envelope.prefix, ("__db", "__schema", "__table", "__source_table"))
+        yield SampledChange(row, key_names, place, envelope.is_deletion, is_envelope(value), envelope.prefix)
+    elif envelope:
+        in_key = [name.removeprefix("pk.") for name in key_names if name.startswith("pk.")]
+        listed = content.get("pkNames") or content.get("primary_key_columns")
+        key_names = tuple(map(str, listed if isinstance(listed, list) else in_key))
+        place = _read_place(value, "", ("database", "table"))
+        explode = envelope.prefix.removesuffix(".") if isinstance(content.get("data"), list) else None
+        for row in content["data"] if explode else [content.get("data")]:
+            if row and isinstance(row, dict):
+                yield SampledChange(row, key_names, place, envelope.is_deletion, False, envelope.prefix, explode)
+
+
+def _read_place(document: dict[str, Any], prefix: str, names: Sequence[str]) -> tuple[tuple[str, str], ...]:
+    return tuple((prefix + name, str(text)) for name in names if (text := find_value(document, prefix + name)))
+
+
+def infer_change_table(
     source: str,
     record_format: RecordFormat,
     batches: Sequence[RecordColumns],
     time_zone: str | None,
     format_name: Format = "json",
-) -> TableSuggestion | None:
+) -> InferredTable | None:
     """Return a table for the topic ``source``; None unless it has a database's changes, whose records tell the key."""
-    changes = read_changes(record_format, batches)
+    changes = _read_changes(record_format, batches)
     where = _select_one_table(changes)
     changes = [change for change in changes if not where or dict(change.place) == where]
     values = _collect_values(changes)
     example = next((change for change in changes if change.key and set(change.key) <= values.keys()), None)
     if example is None:
         return None
-    notes = list(_list_notes(changes, values, where))
+    notes = [
+        f"{source} seems to have change data of a database, as {format_name}",
+        *_list_notes(changes, values, where),
+    ]
     values = {example.prefix + name: column for name, column in values.items()}
     shard_paths = _find_shard_paths(changes)
     values |= {path: [] for path in shard_paths}
@@ -77,7 +136,7 @@ def suggest_change_table(
     name = new_field_name(source.rpartition(".")[2], [source])[-40:].lstrip("_0123456789") or "changes"
     columns = tuple(SqlColumn(names[path], types[path]) for path in values)
     table = SqlTable(name, name, columns, primary_key=tuple(names[path] for path in key_paths), source=external)
-    notes.append(try_on_sample(Converter(table_topic(table), table_schema(table), record_format, 0), batches))
+    notes.append(try_on_sample(table, record_format, batches))
     rows = [change.row for change in changes if not change.is_deletion]
     sampled_columns = [
         encode_values(
@@ -85,7 +144,8 @@ def suggest_change_table(
         )
         for path in values
     ]
-    return TableSuggestion(table, propose_for_rows(sampled_columns, table.primary_key), notes)
+    view = propose_for_rows(sampled_columns, table.primary_key)
+    return InferredTable(table, view, name, (*notes, *view.list_notes()))
 
 
 def _select_one_table(changes: Sequence[SampledChange]) -> dict[str, str]:
@@ -106,7 +166,7 @@ def _find_shard_paths(changes: Sequence[SampledChange]) -> list[str]:
     for change in changes:
         key = repr([change.row.get(name) for name in change.key])
         place = dict(change.place)
-        paths |= {path for path, former in owners.pop(key, {}).items() if place.get(path, former) != former}
+        paths |= {path for path, owner in owners.pop(key, {}).items() if place.get(path, owner) != owner}
         if not change.is_deletion:
             owners[key] = place
     places = {value for change in changes for path, value in change.place if path in paths}

@@ -1,15 +1,17 @@
-"""Which columns hold the time of a reading, in which format and zone."""
+"""Chooses the columns of a file that hold the time of its events, and the format and zone in which they are read."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, tzinfo
+from enum import Enum
 from itertools import islice
+from time import time_ns
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.producers.convert.time_formats import (
     AMBIGUOUS_DATE,
     AUTO,
@@ -19,21 +21,23 @@ from fluvial.producers.convert.time_formats import (
     is_time_of_day,
     parse_formatted,
 )
-from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.files import column_names as names
 from fluvial.producers.files.clocks import ZONE_NAME, find_clock, zones_in
-from fluvial.producers.files.column_names import CLOCK_NAME, TIME_NAME, has_name, words_of
+from fluvial.producers.files.column_formats import find_epoch_units
+from fluvial.producers.files.column_names import CLOCK_NAME, TIME_NAME, has_name, is_code_name, words_of
 from fluvial.producers.files.derived_columns import TIME
 from fluvial.producers.files.events import join_times
-from fluvial.producers.files.rejections import Cause, InvalidRows
+from fluvial.producers.files.import_plan import ImportRequest
+from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import SourceFile
-from fluvial.producers.files.suggest.sample import Sample
-from fluvial.producers.inference.event_times import names_time, rank_time_name
+from fluvial.producers.inference.event_times import is_local, may_be_epochs, names_time, parse_times, rank_time_name
+from fluvial.producers.inference.files.file_columns import FileColumn
 
 # Stands in a command for a zone that only the user knows.
 UNKNOWN_ZONE = "ZONE"
 ASSUMED_UTC = "The times have no zone. If they are local, replace UTC with their zone, such as Europe/Berlin."
-MAX_SEARCHED_CHUNKS = 16
+SAMPLE_ROWS = 2_000
+_DAY_MS = 86_400_000
 _ZONE_CELL = re.compile(rf"{ZONE_NAME.pattern}|[A-Z]{{2,4}}T|UTC|(UTC|GMT)?[+-]\d\d?(:?\d\d)?")
 _UTC_NAME = re.compile(r"(?<![a-z])(utc|gmt)(?![a-z])", re.IGNORECASE)
 _DATE_PARTS = (
@@ -44,26 +48,123 @@ _DATE_PARTS = (
 _CLOCK_PARTS = (names.HOUR, re.compile("minute|minutes|min|mn|mi"), re.compile("second|seconds|sec|ss"))
 
 
+class TimeNeed(Enum):
+    """How much the rows need a time. The value is the share of the rows that may lack it, and are then rejected."""
+
+    #: A table can do without a time, so it only gets one that is clear, and that only damaged lines lack.
+    OPTIONAL = 0.001
+    #: Readings must have a time, so any column whose cells are mostly times will do, whatever its name.
+    REQUIRED = 0.5
+
+
 @dataclass(frozen=True, slots=True)
 class TimeChoice:
-    """One way to read the times.
+    """How the times of a file are read.
 
     Attributes:
-        columns: those that are joined.
+        columns: the columns whose cells are joined to a time.
         time_format: the value of --time-format.
         zone: the value of --timezone, or None if the times need none.
-        condition: when this choice is right, if there are others.
         assumption: what the file does not prove, or "".
     """
 
     columns: tuple[str, ...]
     time_format: str = AUTO
     zone: str | None = None
-    condition: str = ""
     assumption: str = ""
 
 
-def find_time_columns(sample: Sample, time_format: str) -> dict[tuple[str, ...], list[str]]:
+class _Sample:
+    """Rows from all over some columns. ``cells`` has the texts of each column, with "" for null."""
+
+    def __init__(self, columns: Sequence[FileColumn], nulls: Sequence[str]) -> None:
+        row_count = len(columns[0].positions) if columns else 0
+        rows = np.linspace(0, row_count - 1, min(row_count, SAMPLE_ROWS)).round().astype(np.int64)
+        self.cells: dict[str, list[str]] = {
+            column.path: [
+                "" if cell in nulls else cell for cell in column.distinct.take(column.positions[rows]).to_pylist()
+            ]
+            for column in columns
+        }
+
+    def values(self, column: str) -> list[str]:
+        """Return the cells of a column that are not null."""
+        return list(filter(None, self.cells[column]))
+
+
+def choose_time(
+    columns: Mapping[str, FileColumn],
+    sources: Sequence[SourceFile],
+    request: ImportRequest,
+    date_order: str | None,
+    need: TimeNeed,
+    notes: list[str],
+) -> TimeChoice | None:
+    """Return the time of the events; None if a table of events would reject rows, or the time is ambiguous."""
+    is_required = need is TimeNeed.REQUIRED
+    sample = _Sample(
+        [column for path, column in columns.items() if is_required or not is_code_name(path)], request.nulls
+    )
+    candidates = {
+        paths: [date_order] if date_order is not None and date_order in formats else formats
+        for paths, formats in _find_time_columns(sample, request.times.time_format or AUTO).items()
+        if is_required or len(paths) > 1 or _may_be_times(paths[0], sample.values(paths[0]))
+    }
+    if not candidates:
+        return None
+    untimed = {paths: find_untimed_rows(columns, paths, formats[0]) for paths, formats in candidates.items()}
+    fewest = min(rows.sum() for rows in untimed.values())
+    # Of equally likely times, the first is chosen. A date and a time of day may not belong together.
+    fullest = {
+        paths: candidates[paths]
+        for paths in sorted(candidates, key=len)
+        if is_required or untimed[paths].sum() == fewest
+    }
+    time = _choose_likeliest(sample, fullest)
+    if len(fullest[time.columns]) > 1:  # the day or the month could come first
+        return None
+    is_untimed = untimed[time.columns]
+    untimed_count = is_untimed.sum()
+    problem = f"{' with '.join(time.columns)} is missing, unclear or in the future in {untimed_count:,} of the rows"
+    damaged_count = untimed_count - (is_untimed[-1] and _ends_with_totals(columns))
+    if is_untimed.all() or damaged_count > need.value * len(is_untimed):
+        notes.append(f"{problem}, so it is not the time of the table.")
+        return None
+    if untimed_count:
+        notes.append(f"{problem}, first in row {is_untimed.argmax() + 1:,}. A table of events rejects these.")
+    return time if request.times.zone else _with_zone(time, sample, sources)
+
+
+def _may_be_times(path: str, texts: Sequence[str]) -> bool:
+    is_number = texts[0].replace(".", "", 1).isdecimal()
+    return not is_number or may_be_epochs(path, pa.array(texts, pa.large_string()))
+
+
+def find_untimed_rows(columns: Mapping[str, FileColumn], paths: Sequence[str], time_format: str) -> Mask:
+    """Return the rows that have no time which an event may have."""
+    _, has_time = read_times(columns, paths, time_format)
+    return ~has_time
+
+
+def read_times(columns: Mapping[str, FileColumn], paths: Sequence[str], time_format: str) -> tuple[I64, Mask]:
+    """Return the time of each row in epoch milliseconds, and whether an event may have it. Local times are read as UTC."""
+    parts = [columns[path].distinct.take(columns[path].positions) for path in paths]
+    parts = [pc.if_else(pc.equal(part, ""), None, part) for part in parts]
+    texts = join_times(parts, InvalidRows(len(parts[0])), "").fill_null("").dictionary_encode()
+    times_ms, is_time = parse_times(texts.dictionary, time_format)
+    # The zone is not known yet.
+    is_past = times_ms < time_ns() // 1_000_000 + _DAY_MS
+    has_time = is_time & is_past & (len(find_epoch_units(texts.dictionary)) < 2)
+    positions = np.asarray(texts.indices)
+    return times_ms[positions], has_time[positions]
+
+
+def _ends_with_totals(columns: Mapping[str, FileColumn]) -> bool:
+    last_cells = (column.distinct[column.positions[-1]].as_py() for column in columns.values())
+    return any(cell.lower().startswith(("total", "grand total", "sum", "gesamt")) for cell in last_cells)
+
+
+def _find_time_columns(sample: _Sample, time_format: str) -> dict[tuple[str, ...], list[str]]:
     """Return the columns and groups of columns that hold times, each with the formats that fit."""
     formats = {}
     # Without such a column, the afternoon would be twelve hours early.
@@ -75,22 +176,13 @@ def find_time_columns(sample: Sample, time_format: str) -> dict[tuple[str, ...],
     return {columns: fitting for columns, fitting in formats.items() if fitting}
 
 
-def choose_times(
-    sample: Sample,
-    candidates: dict[tuple[str, ...], list[str]],
-    sources: Sequence[SourceFile],
-    inside: str,
-    zone: tzinfo | None,
-) -> list[TimeChoice]:
-    """Return the most likely times; several if the file does not decide.
-
-    ``inside`` is the path of an exploded list, ``zone`` the one that the user has specified.
-    """
+def _choose_likeliest(sample: _Sample, candidates: Mapping[tuple[str, ...], list[str]]) -> TimeChoice:
+    """Return the candidate that is most likely the time of the events, in the first format that fits it."""
 
     def rank(columns: tuple[str, ...]) -> tuple[bool, ...]:
         texts = _texts(sample, columns).drop_null()
         return (
-            TIME in columns or (bool(inside) and columns[0].startswith(inside)),
+            TIME in columns,
             len(columns) > 1 or names_time(columns[0]) or not texts[0].as_py().isdecimal(),
             len(texts.unique()) > 1,
             not _are_dates(texts.to_pylist()),
@@ -99,33 +191,14 @@ def choose_times(
             not is_local(texts, candidates[columns][0]) or bool(_UTC_NAME.search(" ".join(columns))),
         )
 
-    ranks = {columns: rank(columns) for columns in candidates}
-    best = [columns for columns in candidates if ranks[columns] == max(ranks.values())]
-    instants = {tuple(_parse(_texts(sample, c), candidates[c][0])[0]): c for c in reversed(best)}
-    best = [columns for columns in best if columns in instants.values()][:2]
-    choices = []
-    for columns in best:
-        formats = _narrow_formats(candidates[columns], columns, sources)
-        for time_format in formats:
-            conditions = [f"{' and '.join(columns)} is the time of the measurement"] * (len(best) > 1)
-            if len(formats) > 1:
-                example = _texts(sample, columns).drop_null()[0].as_py().split()[0]
-                conditions.append(f"the {time_format.partition('-')[0]} comes first in {example}")
-            choice = TimeChoice(columns, time_format, condition=" and ".join(conditions))
-            texts = _texts(sample, columns).drop_null()
-            if _are_dates(texts.to_pylist()) and len(texts.unique()) < len(texts):
-                choice = replace(choice, assumption=f"The times in {columns[0]} are only dates.")
-            choices.append(choice if zone else _with_zone(choice, sample, sources))
-    return choices
+    columns = max(candidates, key=rank)
+    texts = _texts(sample, columns).drop_null()
+    repeats_dates = _are_dates(texts.to_pylist()) and len(texts.unique()) < len(texts)
+    assumption = f"The times in {columns[0]} are only dates." if repeats_dates else ""
+    return TimeChoice(columns, candidates[columns][0], assumption=assumption)
 
 
-def sort_by_time(sample: Sample, time: TimeChoice) -> list[int]:
-    """Return the rows of a sample in the order of their times."""
-    instants, _ = _parse(_texts(sample, time.columns), time.time_format)
-    return sorted(range(len(instants)), key=instants.__getitem__)
-
-
-def _candidates(sample: Sample) -> Iterator[tuple[str, ...]]:
+def _candidates(sample: _Sample) -> Iterator[tuple[str, ...]]:
     filled = [name for name in sample.cells if sample.values(name)]
     clocks = [name for name in filled if _has_times_of_day(sample, name)]
     # 13.03.26 is also a time of day, but only under such a name, and beside a date.
@@ -154,7 +227,7 @@ def _candidates(sample: Sample) -> Iterator[tuple[str, ...]]:
             yield (name, *clock_parts)
 
 
-def _named_parts(sample: Sample, patterns: Sequence[re.Pattern[str]]) -> list[str]:
+def _named_parts(sample: _Sample, patterns: Sequence[re.Pattern[str]]) -> list[str]:
     """Return the columns of whole numbers whose names match the patterns, up to the first one that is missing."""
     parts: list[str] = []
     for pattern in patterns:
@@ -166,7 +239,7 @@ def _named_parts(sample: Sample, patterns: Sequence[re.Pattern[str]]) -> list[st
     return parts
 
 
-def _has_times_of_day(sample: Sample, name: str) -> bool:
+def _has_times_of_day(sample: _Sample, name: str) -> bool:
     """Whether a column has times of day. 18.00 is one only if the name says so."""
     if names.has_word(name, names.DURATION_WORDS):
         return False
@@ -181,7 +254,7 @@ def _are_short_dates(texts: Sequence[str]) -> bool:
     return bool(parse_formatted(with_digits, DAY_FIRST).found.all())
 
 
-def _has_other_date(sample: Sample, name: str) -> bool:
+def _has_other_date(sample: _Sample, name: str) -> bool:
     return any(other != name and TIME_NAME.search(other) for other in sample.cells)
 
 
@@ -197,32 +270,16 @@ def _most(answers: Sequence[bool]) -> bool:
     return 2 * sum(answers) > len(answers)
 
 
-def _texts(sample: Sample, columns: Sequence[str]) -> pa.Array:
-    parts = [
-        pa.array([None if not t or t in sample.nulls else t for t in sample.cells[name]], pa.large_string())
-        for name in columns
-    ]
+def _texts(sample: _Sample, columns: Sequence[str]) -> pa.Array:
+    parts = [pa.array([text or None for text in sample.cells[name]], pa.large_string()) for name in columns]
     return parts[0] if len(parts) == 1 else join_times(parts, InvalidRows(len(parts[0])), "")
 
 
-def _parse(texts: pa.Array, time_format: str) -> tuple[list[int], InvalidRows]:
-    invalid = InvalidRows(len(texts))
-    times = times_from_text(spans_from_arrow(texts), 1_000, TimeRules(UTC, time_format=time_format), invalid, "")
-    return times.values.tolist(), invalid
-
-
 def _count_valid(texts: pa.Array, time_format: str) -> int:
-    return int(_parse(texts, time_format)[1].good.sum())
+    return int(parse_times(texts, time_format)[1].sum())
 
 
-def is_local(texts: pa.Array, time_format: str) -> bool:
-    """Whether some texts are times without a zone."""
-    invalid = InvalidRows(len(texts))
-    times_from_text(spans_from_arrow(texts), 1_000, TimeRules(time_format=time_format), invalid, "")
-    return invalid.has_cause(Cause.NO_ZONE)
-
-
-def _formats(sample: Sample, columns: tuple[str, ...], given_format: str) -> list[str]:
+def _formats(sample: _Sample, columns: tuple[str, ...], given_format: str) -> list[str]:
     """Return the formats in which the most texts of some columns are times; none unless that is most of them."""
     texts = _texts(sample, columns).drop_null()
     named = TIME_NAME.search(columns[0]) is not None
@@ -241,21 +298,7 @@ def _formats(sample: Sample, columns: tuple[str, ...], given_format: str) -> lis
     return [f for f, count in counts.items() if count == max(counts.values()) and 2 * count > len(texts)]
 
 
-def _narrow_formats(formats: list[str], columns: tuple[str, ...], sources: Sequence[SourceFile]) -> list[str]:
-    """Read on until a date shows whether the day or the month comes first. If both give the same dates, take one."""
-    if len(formats) < 2:
-        return formats
-    differ = False
-    for chunk in islice((c for source in sources for c in source.chunks(columns, ())), MAX_SEARCHED_CHUNKS):
-        texts = join_times([chunk.columns[name] for name in columns], InvalidRows(len(chunk)), "").drop_null().unique()
-        first, second = (parse_formatted(texts, time_format) for time_format in formats)
-        if first.found.sum() != second.found.sum():
-            return [formats[0] if first.found.sum() > second.found.sum() else formats[1]]
-        differ = differ or bool((first.micros != second.micros)[first.found].any())
-    return formats if differ else formats[:1]
-
-
-def _with_zone(choice: TimeChoice, sample: Sample, sources: Sequence[SourceFile]) -> TimeChoice:
+def _with_zone(choice: TimeChoice, sample: _Sample, sources: Sequence[SourceFile]) -> TimeChoice:
     """Add the zone of local times: from their column's name, from another column, or from the text above the table."""
     texts = _texts(sample, choice.columns).drop_null()
     if not is_local(texts, choice.time_format):
@@ -275,7 +318,9 @@ def _with_zone(choice: TimeChoice, sample: Sample, sources: Sequence[SourceFile]
     ]
     # With --timezone, the order of the lines resolves a repeated hour. So one zone for all lines is not joined.
     for name in (
-        zone_columns if not any("/" in sample.values(n)[0] and not sample.varies(n) for n in zone_columns) else ()
+        zone_columns
+        if not any("/" in sample.values(n)[0] and len(set(sample.values(n))) == 1 for n in zone_columns)
+        else ()
     ):
         joined = _texts(sample, (*choice.columns, name)).drop_null()
         if _count_valid(joined, choice.time_format) == len(texts) and not is_local(joined, choice.time_format):

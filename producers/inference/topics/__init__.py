@@ -1,0 +1,1 @@
+"""Infers an external table from a sample of the records of a topic."""
