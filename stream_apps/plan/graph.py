@@ -20,7 +20,9 @@ from fluvial.stream_apps.plan.drafts import GraphDraft
 from fluvial.stream_apps.plan.planner import GRAPH_PASSES
 from fluvial.stream_apps.plan.plans import TopicPlan, plan_topics
 from fluvial.stream_apps.plan.results import ResultTable
-from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan, list_shuffle_schemas
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.shuffle_schemas import SHARED_SHUFFLE_TOPIC
 
 Role = Literal["events", "rekeyed", "results", "alerts", "dead-letter"]
 
@@ -89,16 +91,16 @@ class Catalog:
 
     @property
     def newest(self) -> "Catalog":
-        """Itself with the newest plan of each view, which new and rebuilt views get."""
+        """The catalog with the present plan of each view, which new and rebuilt views get."""
         return self._newest or self
 
     @property
     def original(self) -> "Catalog":
-        """Itself with the first plan of each view, in which that has a shuffle topic of its own."""
-        return self._with_views(tuple(view.original for view in self.newest.views))
+        """The catalog with the first released plan of each view, in which that has a shuffle topic of its own."""
+        return self._with_views(tuple(map(as_first_plan, self.newest.views)))
 
     def with_versions(self, digests: Mapping[str, str]) -> "Catalog":
-        """Return itself with the plans that have some digests, by view. Other views have their newest plan."""
+        """Return the catalog with the plans that have some digests, by view. Other views have their present plan."""
         views = (view.as_deployed([digests[view.name]]) if view.name in digests else view for view in self.newest.views)
         return self._with_views(tuple(views))
 
@@ -111,8 +113,9 @@ class Catalog:
         catalog.tables = {name: replace(table, division=division) for name, table in self.tables.items()}
         catalog.views = tuple(view.with_division(division) for view in self.views)
         catalog._newest = self._newest and self._newest.with_division(division)
-        versions = (version for view in catalog.newest.views for version in view.versions)
-        catalog._schemas = self._schemas | {view.shuffle_topic: view.shuffle_schema for view in versions}
+        catalog._schemas = dict(self._schemas)
+        for view in catalog.newest.views:
+            catalog._schemas |= list_shuffle_schemas(view)
         catalog._schemas |= {table.task_topic: self._schemas[table.topic] for table in catalog.tables.values()}
         return catalog
 

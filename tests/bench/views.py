@@ -25,7 +25,7 @@ from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
 from fluvial.library.events import encode_table_rows
 from fluvial.stream_apps.plan.loading import load_catalog
-from fluvial.stream_apps.plan.views.planned import derive_layout
+from fluvial.stream_apps.plan.views.default_layout import derive_layout
 
 LIVE_SECONDS = 15
 # No divisor of a second, so that the records are not in step with the timers of the services.

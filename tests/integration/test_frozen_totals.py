@@ -13,6 +13,7 @@ from fluvial.base.transport.publisher import Publisher
 from fluvial.deployment.changes.deployed import delete_checkpoints
 from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
 from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
@@ -111,8 +112,8 @@ def test_totals_survive_a_newer_planner_and_a_missed_horizon(cluster_settings, t
         run = views.commands.run
         declare = (tmp_path / "views.sql").write_text
         [view] = views.catalog.views
-        assert list_first_stateful_nodes(view)[0].digest != list_first_stateful_nodes(view.original)[0].digest
-        record_digests(views.settings, [view.original])
+        assert list_first_stateful_nodes(view)[0].digest != list_first_stateful_nodes(as_first_plan(view))[0].digest
+        record_digests(views.settings, [as_first_plan(view)])
         publish(views, [90, 70, 10])
         move_horizons(views, 80, 80)
         views.catch_up()

@@ -14,6 +14,7 @@ from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_ca
 from fluvial.stream_apps.views.runtime.view_operator import split_runners
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
+from support.released_plans import in_version
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -82,7 +83,7 @@ def test_reader_shares_a_repartitioned_view_of_running_workers(cluster_settings,
 def test_reader_follows_the_plan_and_the_rebuild_of_a_view(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, TABLE + BY_SHOP) as before:
         run = before.commands.run
-        record_digests(before.settings, [view.in_version(5) for view in before.catalog.views])
+        record_digests(before.settings, [in_version(view, 5) for view in before.catalog.views])
         before.publish("sales", SALES[1:2])  # the other partition gets no checkpoint
         before.catch_up()
         views = declare_reader(before, SALES[1:2])

@@ -9,6 +9,7 @@ import pytest
 
 from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
 from support.horizons import set_horizon
+from support.released_plans import in_version
 from support.settings import configured
 from support.view_deployments import deployed_views
 
@@ -45,7 +46,7 @@ def test_results_survive_rebuilds_columns_duckdb_and_resizes(cluster_settings, t
             assert "resize" in run("apply").out
 
         # As after an upgrade from 0.4.
-        record_digests(views.settings, [view.in_version(5) for view in views.catalog.select_views("balances")])
+        record_digests(views.settings, [in_version(view, 5) for view in views.catalog.select_views("balances")])
         views.publish("accounts", [{"account": "a", "owner": "old"}, {"account": "b", "owner": "old"}])
         pay(20, 100)
         pay(2, 1)

@@ -19,9 +19,12 @@ from fluvial.deployment.monitoring.observer import DeploymentObserver
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.stream_apps.plan.loading import load_catalog
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
+from fluvial.stream_apps.plan.views import stages
 from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog, record_digests
 from support.commands import Commands, environment
 from support.key_readers import watching_keys
+from support.released_plans import in_version
 from support.view_deployments import DEFAULT_PARTITIONS, ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -123,7 +126,7 @@ def test_readers_find_each_key_once_during_an_edit(shop):
 @pytest.mark.extended
 def test_deployed_view_gets_ids_by_key_with_its_next_rebuild(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS)) as views:
-        record_digests(views.settings, [view.in_version(6) for view in views.catalog.views])
+        record_digests(views.settings, [in_version(view, 6) for view in views.catalog.views])
         shop = Shop(views)
         shop.sell(SALES)
         views.catch_up()
@@ -156,7 +159,7 @@ def test_a_view_with_an_unknown_plan_is_rebuilt(cluster_settings, tmp_path, monk
         shop = Shop(views)
         shop.sell(SALES)
         with monkeypatch.context() as earlier_version:
-            earlier_version.setattr("fluvial.stream_apps.plan.views.versions.summarize", lambda builder, node: node)
+            earlier_version.setattr(stages, "STAGES", [one for one in stages.STAGES if "backlogs" not in one.purpose])
             views.catch_up()
         shop.expire("sales")
         shop.sell([("b", "rum", 16)])
@@ -174,7 +177,7 @@ def test_views_with_a_faulty_plan_are_named_and_corrected_one_by_one(cluster_set
         sql_of(means=means, peak="SELECT max(mean) AS mean FROM means"),
         partitions=DEFAULT_PARTITIONS,
     ) as views:
-        record_digests(views.settings, [view.in_version(3) for view in views.catalog.views])
+        record_digests(views.settings, [in_version(view, 3) for view in views.catalog.views])
         shop = Shop(views)
         sales = [("b", "tea", cents) for cents in (200, 200, 200, 200, 200, 245)]
         for name in ("peak", "means"):
@@ -192,9 +195,9 @@ def test_an_earlier_plan_is_not_taken_for_an_edit(cluster_settings, tmp_path):
     select = "SELECT buyer, count(*) AS sales, sum(pieces) AS total, max(pieces) AS most FROM sales GROUP BY ALL"
     with deployed_views(cluster_settings, tmp_path, sql_of(totals=select), is_upgraded=True) as views:
         (view,) = views.catalog.views
-        earlier = view.in_version(5)
+        earlier = in_version(view, 5)
         assert earlier.digest != view.digest
-        assert all(plan.route == view.route for plan in view.deployable_plans)
+        assert all(plan.route == view.route for plan in view.released_plans)
         record_digests(views.settings, [earlier])
         shop = Shop(views)
         shop.sell(SALES)
@@ -221,7 +224,7 @@ def test_an_earlier_plan_is_not_taken_for_an_edit(cluster_settings, tmp_path):
 def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
     with deployed_views(cluster_settings, tmp_path, sql_of(items=LATEST, totals=ITEMS), is_upgraded=True) as views:
         view, _ = views.catalog.views
-        own_topic = view.original.shuffle_topic
+        own_topic = view.own_shuffle_topic
         settings = views.settings
         shop = Shop(views)
 
@@ -229,18 +232,18 @@ def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(clu
             return {state.fingerprint for state in read_deployed(settings, ()).stored("items")}
 
         assert own_topic not in existing_topics(settings.kafka)
-        earlier_catalog = views.catalog.with_versions({"items": view.original.digest})
+        earlier_catalog = views.catalog.with_versions({"items": as_first_plan(view).digest})
         provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, earlier_catalog)
         shop.sell(SALES)
         with monkeypatch.context() as earlier_release:
             earlier_release.setattr("fluvial.services.worker.settle_versions", lambda *arguments: earlier_catalog)
             views.catch_up()
         assert shop.plan().keys() == {"tables and views"}  # only the resize that adds routers
-        for topics_without_checkpoints in ([], list(view.original.topics.values())):
+        for topics_without_checkpoints in ([], list(as_first_plan(view).topics.values())):
             delete_checkpoints(settings, topics_without_checkpoints)
             shop.sell(SALES[: 2 + len(topics_without_checkpoints)])
             views.catch_up()
-            assert (read_digests(), views.differences()) == ({view.original.digest}, {})
+            assert (read_digests(), views.differences()) == ({as_first_plan(view).digest}, {})
         views.expire([shop.topic("sales"), own_topic, view.shuffle_topic])
         assert "6 rows of views are equal" in shop.run("audit", "--recompute")
         assert own_topic in shop.run("erase", "--key", "buyer=d", "--yes")

@@ -12,6 +12,7 @@ from fluvial.stream_apps.plan.views import version_8
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
+from support.released_plans import in_version
 from support.settings import configured
 from support.simulated.expiring_shop import (
     CUSTOMERS,
@@ -122,5 +123,5 @@ def test_rebuild_keeps_the_earlier_plan_if_only_that_continues_the_frozen_state(
     assert deployment._list_failures() == []
     assert deployment.rebuilt_views == [{"medians": ["--rebuild names it"]}]
     [view] = deployment.catalog.newest.views
-    assert view.version == 8
-    assert view.in_version(7).matches(deployment.digest)
+    assert not view.matches(deployment.digest)
+    assert in_version(view, 7).matches(deployment.digest)

@@ -4,6 +4,7 @@ That driver is for tests of what a single refresh reads, stores or leaves. Wheth
 """
 
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import cache
@@ -15,9 +16,12 @@ import pyarrow as pa
 from fluvial import Declaration
 from fluvial.operations.audit.views.reference import ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable, View
+from fluvial.stream_apps.plan.upgrade.released_planner import ReleasedPlanner
 from fluvial.stream_apps.plan.views.database import open_database
 from fluvial.stream_apps.plan.views.function_registry import install_functions
 from fluvial.stream_apps.plan.views.nodes import ID, SHUFFLE, SIGN, ViewScan
+from fluvial.stream_apps.plan.views.outline import PlanRequest
+from fluvial.stream_apps.plan.views.planned import OtherPlans
 from fluvial.stream_apps.plan.views.planner import plan_view
 from fluvial.stream_apps.views.dataflow.dataflow import (
     Dataflow,
@@ -115,11 +119,18 @@ def reference_database():
 
 
 def plan(select, **earlier):
-    planned = []
-    for name, text in (earlier | {"v": select}).items():
-        declared = [view.declared for view in planned]
-        planned.append(plan_view(View(name, text), list(TABLES.values()), declared, f"fluvial.{name}", planned))
-    return planned[-1]
+    return plan_declared(*(View(*item) for item in (earlier | {"v": select}).items()))
+
+
+def plan_declared(*views):
+    """Return the plan of the last of some views, without the checks and the rewriting of a catalog."""
+    plans = []
+    released_planners = []
+    for number, view in enumerate(views):
+        request = PlanRequest(view, list(TABLES.values()), views[:number], f"fluvial.{view.name}")
+        plans.append(plan_view(request, plans))
+        released_planners.append(ReleasedPlanner(request, list(released_planners)))
+    return replace(plans[-1], other_plans=OtherPlans(list_released=released_planners[-1].list_deployable_plans))
 
 
 def declare(select, **earlier):

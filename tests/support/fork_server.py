@@ -20,7 +20,7 @@ PRELOADED_MODULES = (
     "services.api",
     "services.gateway",
     "stream_apps.declare.sql.statements",
-    "stream_apps.plan.views.planner",
+    "stream_apps.plan.views.catalog_views",
     "stream_apps.views.runtime.view_operator",
     "stream_apps.views.runtime.table_operator",
     "stream_apps.views.scheduling.cache_tasks",

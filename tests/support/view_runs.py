@@ -16,6 +16,7 @@ from fluvial.base.results.rows import fields_to_cells
 from fluvial.base.transport.messages import columns_of
 from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.plan.views.readable import can_read_output
 from fluvial.stream_apps.plan.views.rounded_columns import find_rounded_columns, has_doubles
@@ -43,7 +44,7 @@ def naming(view):
         yield
     except Exception as error:
         definitions = "".join(f"\n{one.name}: {one.select}" for one in (*view.upstream, view.declared))
-        error.add_note(f"in view {view.name}, with plan {view.version}:{definitions}")
+        error.add_note(f"in view {view.name}, with plan {view.digest}:{definitions}")
         raise
 
 
@@ -182,7 +183,7 @@ def check_views(catalog, seed, views=None, originals=()):
     local_views = [view for view in views if any(exchange.can_be_local for exchange in view.exchanges.values())]
     runs = [
         (catalog, views, PARTITIONS),
-        (catalog.original, [view.original for view in originals], PARTITIONS),
+        (catalog.original, [as_first_plan(view) for view in originals], PARTITIONS),
         (catalog, local_views, 1),
     ]
     for plans, checked, partitions in runs:

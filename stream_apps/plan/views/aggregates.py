@@ -11,7 +11,6 @@ from functools import partial
 from fluvial.stream_apps.plan.views.builder import Builder, columns_of, is_gathered
 from fluvial.stream_apps.plan.views.compact.aggregates import aggregate_before_flags, compact_aggregation
 from fluvial.stream_apps.plan.views.expiry.sessions import find_implied_end
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.groups import compute_arguments, print_group_by, recompute_groups
 from fluvial.stream_apps.plan.views.nodes import Map, Node
 from fluvial.stream_apps.plan.views.own_counts import add_own_count
@@ -84,7 +83,7 @@ def plan_aggregation(
     texts = [print_expression(call) for call in plain_calls]
     results = builder.new_columns([node], texts, f"FROM __input0 {print_group_by(sets, ())}")
     # A total cannot be pruned. An aggregate can, and `keep_partial_results` then makes a total of the rest.
-    needs_pruning = builder.is_correcting and PlanFault.UNUSED_COLUMN in builder.faults
+    needs_pruning = builder.avoids_unused_aggregates
     aggregate_early = compact_aggregation if builder.is_compacting else aggregate_before_flags
     if compact := aggregate_early(builder, node, key, plain_calls):
         rows, formulas = compact

@@ -1,12 +1,13 @@
 """Creates the columns of a view, and the nodes that every kind of query needs. DuckDB's binder gives each column its type."""
 
+import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from fluvial.base.results.layout import NULL_TYPE
 from fluvial.stream_apps.declare.sql.definitions import OnExpiry, SqlTable
 from fluvial.stream_apps.declare.sql.functions import find_stored_names
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.nodes import (
     ID,
     LOGICAL_PARTITION,
@@ -25,8 +26,10 @@ from fluvial.stream_apps.plan.views.nodes import (
     columns_in,
     is_enum,
     is_time,
+    replace_columns,
 )
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError, Obstacle
+from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     arguments_of,
@@ -38,17 +41,19 @@ from fluvial.stream_apps.plan.views.syntax import (
     is_subquery,
     is_unnesting,
     print_expression,
-    signature,
     walk,
 )
 
 # With constant other arguments, these are null only if their column is.
 _TIME_FUNCTIONS = ("time_bucket", "date_trunc", "timezone")
+# Without a star or a subquery, a query only depends on the columns that it names.
+_SIMPLE_QUERY = re.compile(r"SELECT (?!\*|.*(SELECT|COLUMNS|NATURAL|[.,(] ?\*|\(FROM)).*", re.DOTALL)
+_PLANNER_NAME = re.compile(r"\b__\w+")
 
 
 def columns_of(expression: Tree) -> set[str]:
     """Return the columns that an expression reads."""
-    return columns_in(signature(expression))
+    return columns_in(json.dumps(expression | {"alias": ""}))
 
 
 def calls_function(expression: Tree) -> bool:
@@ -68,21 +73,22 @@ def measure_interval(expression: Tree) -> int | None:
 
 
 class Builder:
-    """The columns of one view.
+    """Holds the columns of one view while it is planned, and the settings of the translation that is under way.
 
     Attributes:
-        types: the SQL type of each.
-        labels: what people would call each: a name, or an expression of other columns.
+        types: the SQL type of each column.
+        labels: what people would call each column: a name, or an expression of other columns.
         window_ends: for the end of each tumbling window, the expression that computes it from the start.
         planned_queries: how often a query or subquery was planned.
-        faults: those that the view has in the versions before 4.
-        is_correcting: whether it avoids them. A first pass only records them; a second one then plans version 4.
-        variant: the one that it is planning, if any. ``is_varied`` says whether that has made a difference.
-        on_expiry: the option of the view whose query it is planning.
-        is_compacting: whether it is making the `compact` plan.
-        is_optimizing: whether it is making a plan of version 8.
+        met_cases: the special cases that have occurred in the view so far.
+        handled_cases: the special cases that the translation takes care of. The outline has none.
+        variant: the variant that is being planned, if any.
+        is_varied: whether that variant has made a difference.
+        on_expiry: the option of the view whose query is being translated.
+        is_compacting: whether events are summarized as early as possible; see `compact`.
+        is_reordering: whether joins may get another order, and subqueries may become joins.
         combined_totals: the early totals that an aggregate combines with others; see `own_counts`.
-        event_times: the columns in which scans have the time of events, or that of the rows of a view.
+        event_times: the columns in which scans have the time of events, or the time of the rows of a view.
         identities: for each scan of events, the columns that tell the events of a key apart.
     """
 
@@ -91,21 +97,26 @@ class Builder:
         self.labels: dict[str, str] = {}
         self.window_ends: dict[str, Tree] = {}
         self.planned_queries = 0
-        self.faults: set[PlanFault] = set()
-        self.is_correcting = False
+        self.met_cases: set[SpecialCase] = set()
+        self.handled_cases: frozenset[SpecialCase] = frozenset()
         self.variant: str | None = None
         self.is_varied = False
         self.on_expiry: OnExpiry | None = None
         self.is_compacting = False
-        self.is_optimizing = False
+        self.is_reordering = False
         self.combined_totals: set[str] = set()
         self.event_times: set[str] = set()
         self.identities: list[set[str]] = []
 
-    def corrects(self, fault: PlanFault) -> bool:
-        """Record that a fault applies to the view, and return whether to avoid it in this plan."""
-        self.faults.add(fault)
-        return self.is_correcting
+    def handles(self, case: SpecialCase) -> bool:
+        """Record that a special case occurs in the view, and return whether this translation takes care of it."""
+        self.met_cases.add(case)
+        return case in self.handled_cases
+
+    @property
+    def avoids_unused_aggregates(self) -> bool:
+        """Whether aggregates must stay apart until they are pruned, because one that nothing reads might fail."""
+        return SpecialCase.UNUSED_COLUMN in self.met_cases & self.handled_cases
 
     def new_column(self, sql_type: str, label: str) -> str:
         """Return the name of a new column."""
@@ -120,14 +131,40 @@ class Builder:
 
     def describe(self, inputs: Sequence[Node], query: str) -> tuple[tuple[str, str], ...]:
         """Return the names and types of the columns of a query over some nodes. Raises DuckDB's error if it is invalid."""
-        tables = []
-        for number, node in enumerate(inputs):
-            nulls = (f"NULL::{self.types[column]} AS {column}" for column in (ID, SCOPE, POSITION, SIGN, *node.columns))
-            tables.append(f"__input{number} AS (SELECT {', '.join(nulls)})")
-        described = describe(f"WITH {', '.join(tables)} {query}" if tables else query)
-        if any(NULL_TYPE in sql_type for _, sql_type in described) and not self.corrects(PlanFault.UNTYPED_NULL):
+        columns = [(ID, SCOPE, POSITION, SIGN, *node.columns) for node in inputs]
+        if inputs and _SIMPLE_QUERY.fullmatch(query):
+            described = self._describe_simple_query(columns, query)
+        else:
+            described = describe(self._add_inputs(columns, query))
+        if any(NULL_TYPE in sql_type for _, sql_type in described) and not self.handles(SpecialCase.UNTYPED_NULL):
             return tuple((name, sql_type.replace(NULL_TYPE, "INTEGER")) for name, sql_type in described)
         return described
+
+    def _describe_simple_query(self, inputs: Sequence[Sequence[str]], query: str) -> tuple[tuple[str, str], ...]:
+        """Bind a query without its unread columns, and with the others numbered from 0.
+
+        Binding is most of the work of planning, and in this form most questions have been answered before.
+        """
+        words = dict.fromkeys(_PLANNER_NAME.findall(query))
+        numbered = {word: f"__c{number}" for number, word in enumerate(words) if word.startswith("__c")}
+        read_columns = [[ID, *(word for word in words if word in columns and word != ID)] for columns in inputs]
+        described = describe(replace_columns(self._add_inputs(read_columns, query), numbered))
+        columns = {number: column for column, number in numbered.items()}
+        return tuple((replace_columns(name, columns), replace_columns(kind, columns)) for name, kind in described)
+
+    def _add_inputs(self, inputs: Sequence[Sequence[str]], query: str) -> str:
+        """Return a query after the definition of an empty input for each list of columns."""
+        tables = [
+            f"__input{number} AS (SELECT {', '.join(f'NULL::{self.types[column]} AS {column}' for column in columns)})"
+            for number, columns in enumerate(inputs)
+        ]
+        return f"WITH {', '.join(tables)} {query}" if tables else query
+
+    def check_condition(self, condition: str) -> None:
+        """Raise DuckDB's error unless a condition is valid in a ``WHERE`` over the columns that it names."""
+        self._describe_simple_query(
+            [list(columns_in(condition) & self.types.keys())], f"SELECT 1 FROM __input0 WHERE {condition}"
+        )
 
     def list_types(self, inputs: Sequence[Node], expressions: Iterable[Tree]) -> list[str]:
         """Return the types of expressions over the columns of some nodes."""

@@ -13,8 +13,8 @@ from dataclasses import replace
 from fluvial.base.results.layout import Bucket, Order, ViewLayout, can_be_ordered
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, View
 from fluvial.stream_apps.declare.sql.options import find_column
+from fluvial.stream_apps.plan.views.default_layout import MAX_KEY_COLUMNS, SHARDS_PER_TABLE, is_coarse
 from fluvial.stream_apps.plan.views.names import Relation
-from fluvial.stream_apps.plan.views.planned import MAX_KEY_COLUMNS, SHARDS_PER_TABLE, is_coarse
 from fluvial.stream_apps.plan.views.top_rows import find_top, is_rank_of
 from fluvial.stream_apps.plan.views.traversal import list_nodes
 from fluvial.stream_apps.plan.views.truncations import Truncations

@@ -11,6 +11,7 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass
+from functools import cache
 
 from fluvial.stream_apps.declare.digest_suffixes import SUFFIX, add_suffix, remove_suffixes
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, ViewAlert
@@ -102,15 +103,23 @@ def digest_nodes(plan: Sequence[nodes.Node], column_types: Mapping[str, str]) ->
 
 def as_stored(value: object) -> object:
     """Return a part of a plan as plain values."""
+    if isinstance(value, str | int | None):
+        return value
     if is_dataclass(value):
-        names = [field.name for field in fields(value) if field.repr and getattr(value, field.name) != field.default]
-        attributes = {name: as_stored(getattr(value, name)) for name in names}
+        values = ((name, getattr(value, name), default) for name, default in _list_stored_fields(type(value)))
+        attributes = {name: as_stored(item) for name, item, default in values if item != default}
         if isinstance(value, nodes.Recompute):
             attributes["kind"] = _format_kind(value)
         return STORED_CLASSES[type(value)], attributes
     if isinstance(value, Mapping):
         return {key: as_stored(item) for key, item in value.items()}
     return [as_stored(item) for item in value] if isinstance(value, tuple | list) else value
+
+
+@cache
+def _list_stored_fields(stored_class: type) -> list[tuple[str, object]]:
+    """Return the name and the default of each field that is part of a digest."""
+    return [(field.name, field.default) for field in fields(stored_class) if field.repr]
 
 
 def _format_kind(node: nodes.Recompute) -> str:

@@ -10,7 +10,6 @@ import duckdb
 from fluvial.stream_apps.plan.views.builder import Builder, columns_of
 from fluvial.stream_apps.plan.views.database import MACRO_PARAMETERS
 from fluvial.stream_apps.plan.views.decorrelation import Decorrelated
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.filters import plan_filter, split_condition
 from fluvial.stream_apps.plan.views.join_order.greedy import order_joins
 from fluvial.stream_apps.plan.views.joins import plan_join, plan_lateral
@@ -19,12 +18,12 @@ from fluvial.stream_apps.plan.views.nodes import Node
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.stream_apps.plan.views.row_by_row import as_single_row, describe_lateral, multiply_rows, plan_row_by_row
 from fluvial.stream_apps.plan.views.series_macros import NEIGHBOUR_MACROS
+from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 from fluvial.stream_apps.plan.views.subquery_joins import join_subquery
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     arguments_of,
     column_of,
-    describe,
     find,
     function_of,
     is_subquery,
@@ -92,7 +91,7 @@ def tables_in(tree: Tree) -> list[str]:
     for part in walk(tree):
         if part.get("type") == "BASE_TABLE":
             names.append(part["table_name"])
-        elif events := macro_arguments(part).get("events"):
+        elif "function_name" in part and (events := macro_arguments(part).get("events")):
             names.append(column_of(events) or events.get("literal", {}).get("text", ""))
     return list(dict.fromkeys(name.lower() for name in names))
 
@@ -182,8 +181,7 @@ def take_conditions(builder: Builder, fields: Sequence[Field], conditions: list[
         # Without its table, ``auction.id`` is taken for a member of a column ``auction``, which the binder refuses.
         with suppress(NotDivisibleError, duckdb.Error):
             resolved = namespace.resolve(condition)
-            nulls = [f"NULL::{builder.types[column]} AS {column}" for column in sorted(columns_of(resolved))]
-            describe(f"FROM (SELECT {', '.join(['1', *nulls])}) WHERE {print_expression(resolved)}")
+            builder.check_condition(print_expression(resolved))
             taken.append(resolved)
             conditions.remove(condition)
     return taken
@@ -237,7 +235,7 @@ def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relat
         right = right if row_source else order_joins(builder, right)
     if kind in ("LEFT", "SEMI", "ANTI") and not row_source:
         ambiguous = _find_ambiguous(builder, with_subqueries, right, join["left"])
-        if ambiguous and builder.corrects(PlanFault.TABLE_OR_COLUMN):
+        if ambiguous and builder.handles(SpecialCase.TABLE_OR_COLUMN):
             raise NotDivisibleError(Obstacle.SUBQUERY_IN_OUTER_JOIN)
         right = environment.subqueries.filter_early(right, with_subqueries)
     pairs = _pair_common_fields(join, left, right)
@@ -282,7 +280,7 @@ def _plan_left_side(environment: Environment, join: Tree, where: list[Tree]) -> 
     conditions = list(where)
     left = plan_from(environment, join["left"], where)
     ambiguous = _find_ambiguous(builder, conditions, left, join["right"])
-    postponed = ambiguous if ambiguous and builder.corrects(PlanFault.TABLE_OR_COLUMN) else []
+    postponed = ambiguous if ambiguous and builder.handles(SpecialCase.TABLE_OR_COLUMN) else []
     if postponed:  # the joins inside of the left side must not apply them either
         where[:] = [condition for condition in conditions if condition not in postponed]
         left = plan_from(environment, join["left"], where)

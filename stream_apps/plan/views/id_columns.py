@@ -7,7 +7,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 def id_columns_of_view(view: PlannedView, field: str) -> list[str]:
     """Return the columns of a view that have the name of a field, or pass its values on under another name."""
     copies: set[str] = set()
-    for node in view.original.nodes:
+    for node in view.outline_nodes:
         if isinstance(node, Scan):
             copies |= {column for column, name in node.fields.items() if name == field}
         elif isinstance(node, Map):
@@ -18,7 +18,7 @@ def id_columns_of_view(view: PlannedView, field: str) -> list[str]:
 def list_computed_keys(view: PlannedView, field: str) -> list[str]:
     """Return the key columns that are computed from a field, such as ``upper(buyer)`` or ``arg_max(buyer, cents)``."""
     derived: set[str] = set()
-    for node in view.original.nodes:
+    for node in view.outline_nodes:
         if isinstance(node, Scan):
             derived |= {column for column, name in node.fields.items() if name == field}
             continue

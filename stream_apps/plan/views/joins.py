@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from fluvial.stream_apps.plan.views.builder import Builder, calls_function, columns_of, exchange
 from fluvial.stream_apps.plan.views.clock import reads_clock
 from fluvial.stream_apps.plan.views.expiry.event_times import mark_join
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.filters import filter_here, plan_filter
 from fluvial.stream_apps.plan.views.nodes import (
     ID,
@@ -32,6 +31,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     is_number,
     is_time,
 )
+from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
     parse_expression,
@@ -103,7 +103,7 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
     if joins_changes:
         joined = replace(joined, is_changing=any(one.is_changing for one in traits))
     elif not has_one_match and kind != "FULL" and accesses[anchor].position != ID:
-        accesses = _spread_ties(accesses, anchor) if builder.corrects(PlanFault.TIED_TIMES) else accesses
+        accesses = _spread_ties(accesses, anchor) if builder.handles(SpecialCase.TIED_TIMES) else accesses
     join = (DeltaJoin if joins_changes else Join)(
         kind="join",
         join_type=kind,

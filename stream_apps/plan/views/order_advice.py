@@ -20,7 +20,7 @@ from fluvial.stream_apps.plan.views.top_rows import find_top
 
 def describe_unstored_order(view: PlannedView) -> Iterator[str]:
     """Yield the end of a sentence about the view if its table has another order than its query, with the way out."""
-    view = view.original
+    view = view.outline
     if view.declared.order or view.declared.alert:
         return
     sort_items = find_order_by(parse_query(view.declared.select), list(view.output_by_name))

@@ -3,10 +3,11 @@
 from collections.abc import Iterator
 
 from fluvial.base.formats.durations import HOUR_MS
+from fluvial.stream_apps.plan.views.default_layout import is_coarse
 from fluvial.stream_apps.plan.views.growth import estimate_growth
 from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view
 from fluvial.stream_apps.plan.views.nodes import ClockFilter, Fold, Map, Recompute, columns_in, is_time
-from fluvial.stream_apps.plan.views.planned import PlannedView, is_coarse
+from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.syntax import arguments_of, function_of, parse_query
 from fluvial.stream_apps.plan.views.top_rows import find_top, is_rank_of
 
@@ -15,7 +16,7 @@ _AGGREGATES = ("aggregate", "merge", "merge panes", "total")
 
 def describe_partition_risks(view: PlannedView) -> Iterator[str]:
     """Yield the end of a sentence about the view for each problem of its table, with the way out."""
-    partitions = _Partitions(view.original)
+    partitions = _Partitions(view.outline)
     key = ", ".join(view.layout.key)
     top_n = f"QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY …) <= 100" if key else "ORDER BY … LIMIT 100"
     if partitions.is_unbounded():
@@ -42,7 +43,7 @@ def _suggest_bucket(view: PlannedView) -> str:
 
 
 class _Partitions:
-    """What the first plan of a view says about the partitions of its table."""
+    """What the outline of a view says about the partitions of its table."""
 
     def __init__(self, view: PlannedView) -> None:
         self._view = view

@@ -119,7 +119,7 @@ def adapt_exchange(view: "PlannedView", exchange: Exchange) -> Exchange:
 
 
 def explain_unsafe_ids(view: "PlannedView") -> str | None:
-    """Return why a view's own nodes cannot run in a routed division, if they cannot. Only plans 4 and 5 have this fault."""
+    """Return why a view's own nodes cannot run in a routed division, if they cannot. Only released plans have this fault."""
     alert_exchange = find_alert_exchange(view.nodes) if view.declared.alert else None
     if all(exchange is alert_exchange for exchange in list_unsafe_exchanges(view.nodes)):
         return None

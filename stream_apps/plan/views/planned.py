@@ -1,19 +1,22 @@
-"""A planned view, and the layout of its table. Importing this loads neither DuckDB nor Arrow."""
+"""`PlannedView`, which is all that workers, sinks and commands know about a materialized view.
+
+Importing this loads neither DuckDB nor Arrow.
+"""
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 from fluvial.base.formats.division import Division
-from fluvial.base.results.layout import RESERVED_PREFIX, ViewLayout
+from fluvial.base.results.layout import ViewLayout
 from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.declare.sql.functions import restore_names
+from fluvial.stream_apps.plan.views.default_layout import derive_layout
 from fluvial.stream_apps.plan.views.digests import digest_plan
 from fluvial.stream_apps.plan.views.duckdb_version import add_duckdb_version
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.nodes import (
     SHUFFLE,
     ClockFilter,
@@ -30,90 +33,93 @@ from fluvial.stream_apps.plan.views.nodes import (
     is_time,
 )
 from fluvial.stream_apps.plan.views.placement import adapt_exchange
+from fluvial.stream_apps.plan.views.shuffle_schemas import (
+    BUNDLE_SCHEMA,
+    SHARED_SHUFFLE_SCHEMA,
+    SHARED_SHUFFLE_TOPIC,
+    SHUFFLE_SUFFIX,
+)
+from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 from fluvial.stream_apps.plan.views.table_schemas import origin_columns
 
-# Further plans from version 6 on, for a view that begins after events have expired.
+# A plan that does more work, so that a view which begins after events have expired can keep more of their results.
 # "separate": its aggregates share as little as possible, so that some can have these events while others lack them.
 # "scanning": it scans all views that it reads, so that it can begin with their frozen rows.
 Variant = Literal["separate", "scanning"]
-# Readers ask for each shard of a time bucket, but scan a table without buckets.
-SHARDS_PER_BUCKET = 16
-SHARDS_PER_TABLE = 4096
-# So many parts of the greatest length fit into a partition key.
-MAX_KEY_COLUMNS = 60
-_HOURS_OR_LONGER = re.compile(r"(date_trunc|time_bucket)\([^,]*(hour|day|week|month|quarter|year)", re.IGNORECASE)
 _WHOLE_MILLISECONDS = re.compile(r"(date_trunc|time_bucket)\((?![^,]*(micro|us))", re.IGNORECASE)
-SHUFFLE_SUFFIX = ".shuffle"
-# A record of that topic has changed rows for one `Exchange`. Its sender, offset and sequence tell a repeated record.
-SHUFFLE_SCHEMA: dict[str, Any] = {
-    "type": "record",
-    "name": "ShuffledRows",
-    "namespace": "fluvial",
-    "fields": [
-        {
-            "name": "event_time",
-            "type": {"type": "long", "logicalType": "timestamp-millis"},
-            "doc": "When it was computed.",
-        },
-        {"name": "generation", "type": "long"},
-        {"name": "node", "type": "int", "doc": "The number of the exchange in the view's plan."},
-        {"name": "sender", "type": "int", "doc": "The partition that has computed the rows."},
-        {"name": "sender_offset", "type": "long"},
-        {"name": "sequence", "type": "long"},
-        {"name": "rows", "type": "bytes", "doc": "A piece of an Arrow stream."},
-        {"name": "is_last", "type": "boolean", "doc": "Whether this piece completes the stream."},
-    ],
-}
-SHARED_SHUFFLE_TOPIC = "fluvial.all-views.shuffle"
-SHARED_SHUFFLE_SCHEMA = SHUFFLE_SCHEMA | {
-    "name": "SharedShuffledRows",
-    "fields": [
-        *(one for one in SHUFFLE_SCHEMA["fields"] if one["name"] != "generation"),
-        {"name": "part", "type": "string", "doc": "The view whose plan has the exchange."},
-        {"name": "recipients", "type": "string", "doc": "The views that read it, as in hours@0,days@2."},
-    ],
-}
-BUNDLE_SCHEMA = SHUFFLE_SCHEMA | {
-    "name": "ShuffledBundle",
-    "fields": [
-        *(one for one in SHUFFLE_SCHEMA["fields"] if one["name"] in ("event_time", "sender", "sender_offset")),
-        {"name": "format", "type": "int"},
-        {"name": "addresses", "type": "string", "doc": "Lines of a part and its recipients: hours hours@0,days@2."},
-        {"name": "pieces", "type": "bytes", "doc": "Barriers and pieces of Arrow streams, each after a header."},
-    ],
-}
+
+
+@dataclass(frozen=True, slots=True)
+class Approach:
+    """The choices with which a plan is made. The defaults give the quickest plan, and the others serve a retention.
+
+    Attributes:
+        reorders: whether joins may get another order, and subqueries may become joins.
+        is_compact: whether events are summarized as early as possible; see `fluvial.stream_apps.plan.views.compact`.
+        variant: the `Variant` to plan, if any.
+    """
+
+    reorders: bool = True
+    is_compact: bool = False
+    variant: Variant | None = None
+
+
+USUAL_APPROACH = Approach()
+
+
+def _list_no_plans(_variant: Variant | None) -> "Sequence[PlannedView]":
+    return ()
+
+
+@dataclass(frozen=True, slots=True)
+class OtherPlans:
+    """Functions that list further plans of a view, the preferred ones first. Each call may have to plan the view again.
+
+    Attributes:
+        list_compact: returns its compact plans with a variant, or with none, that suit the retention of its tables.
+        list_candidates: returns all of its plans without a variant that suit that retention.
+        list_variants: returns its plans with a variant that suit it.
+        list_released: returns the plans that earlier releases gave it; see `fluvial.stream_apps.plan.upgrade.released_plans`.
+        list_released_variants: returns the plans with a variant that these releases gave it.
+    """
+
+    list_compact: "Callable[[Variant | None], Sequence[PlannedView]]" = _list_no_plans
+    list_candidates: "Callable[[], Sequence[PlannedView]]" = tuple
+    list_variants: "Callable[[], Sequence[PlannedView]]" = tuple
+    list_released: "Callable[[], Sequence[PlannedView]]" = tuple
+    list_released_variants: "Callable[[], Sequence[PlannedView]]" = tuple
 
 
 @dataclass(frozen=True, eq=False)
 class PlannedView:
-    """A view and its plan. It runs the plans of the views that it reads too, so it depends on tables only.
+    """A view with one plan. It also runs the plans of the views that it reads, so it depends on tables only.
+
+    All plans of a view have the same columns, key, table and result topic. They differ in their nodes, and so in their state.
+    A checkpoint names the plan that wrote it by its `digest`, and `as_deployed` finds that plan again.
 
     Attributes:
         declared: what the user has written.
-        upstream: the views that it reads, each after those that it reads itself.
+        upstream: the views that it reads, directly or not. Each follows the views that it reads itself.
         tables: the tables that it reads, by name, with the full names of their topics.
-        columns: those of its result.
+        result_topic: the topic to which workers publish its rows.
+        columns: the columns of its result.
         key: the columns by which its rows are looked up, apart from ``time``. Several rows may have the same values.
-        time: the column by which they are ordered in time, if there is one.
-        nodes: each after its inputs. The last one has the result.
-        outputs: for each of ``columns``, that of the last node.
+        time: the column by which its rows are ordered in time, if there is one.
+        nodes: the steps of its plan. Each follows its inputs, and the last one has the result.
+        outline_nodes: the nodes of its `outline`.
+        outputs: the name that the last node has for each of ``columns``.
         types: the SQL type of each column of the nodes.
-        labels: what people would call each; see `describe_column`.
+        labels: what people would call each column of the nodes; see `describe_column`.
         event_times: the time field of the topic of each table.
-        alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
-        version: that of the planner which has made ``nodes``; see `fluvial.stream_apps.plan.views.versions`.
-        earlier_plans: its ``nodes`` in the earlier versions, by version.
-        compact_nodes: its ``nodes`` in the `compact` plan of its version, if that is another one.
-        earlier_compact_plans: its ``compact_nodes`` in the earlier versions, by version.
-        combined_totals: see `Builder`.
-        oldest_version: the plans before it do not suit the retention of its tables, so workers do not continue them.
-        faults: those of its plans before version 4. Without any, it skips that version.
-        declared_layout: the one that its options ask for, if it has any of these.
-        former_layout: the one that it has without its ``on_expiry``, which must not replace its table.
-        place_columns: that of the last node with the `PLACE` of a row, if its table has one.
-        division: the one whose topics it uses.
-        variant: that of its plan, if any.
-        plan_variants: returns itself with each variant that gives another plan. That takes as long as its first planning.
+        alert_columns: for an alert, the columns of the last node with its key as a text, its time in ms, its value and its bound.
+        place_columns: the column of the last node with the place of a row in a top N, if its table stores that.
+        declared_layout: the layout that its options ask for, if it has any such option.
+        layout_without_option: for ``on_expiry = 'keep'``, the layout that it has without that option, and so keeps.
+        special_cases: the special cases that occur in its query.
+        combined_totals: the early totals that an aggregate combines with others; see `own_counts`.
+        variant: the variant that has made a difference to this plan, if any.
+        division: the division whose topics it uses.
+        other_plans: how to get its other plans. Only the views of a catalog have any.
     """
 
     declared: View
@@ -124,128 +130,119 @@ class PlannedView:
     key: tuple[str, ...]
     time: str | None
     nodes: tuple[Node, ...]
+    outline_nodes: tuple[Node, ...]
     outputs: tuple[str, ...]
     types: Mapping[str, str]
     labels: Mapping[str, str]
     event_times: Mapping[str, str] = field(default_factory=dict)
     alert_columns: tuple[str, ...] = ()
-    version: int = 1
-    earlier_plans: Mapping[int, tuple[Node, ...]] = field(default_factory=dict)
-    compact_nodes: tuple[Node, ...] = ()
-    earlier_compact_plans: Mapping[int, tuple[Node, ...]] = field(default_factory=dict)
-    combined_totals: frozenset[str] = frozenset()
-    oldest_version: int = 1
-    faults: frozenset[PlanFault] = frozenset()
-    declared_layout: ViewLayout | None = None
-    former_layout: ViewLayout | None = None
     place_columns: tuple[str, ...] = ()
-    division: Division = field(default_factory=Division)
+    declared_layout: ViewLayout | None = None
+    layout_without_option: ViewLayout | None = None
+    special_cases: frozenset[SpecialCase] = frozenset()
+    combined_totals: frozenset[str] = frozenset()
     variant: Variant | None = None
-    plan_variants: "Callable[[], Sequence[PlannedView]]" = tuple
+    division: Division = field(default_factory=Division)
+    other_plans: OtherPlans = field(default_factory=OtherPlans)
 
     @cached_property
     def name(self) -> str:
         """The name of the view and of its table."""
         return self.declared.name
 
-    @cached_property
-    def versions(self) -> "tuple[PlannedView, ...]":
-        """Itself with the plan of each version, the oldest first."""
-        if not self.earlier_plans:
-            return (self,)
-        *plans, (version, nodes) = self.earlier_plans.items()
-        previous = replace(self, version=version, nodes=nodes, earlier_plans=dict(plans))
-        if self.version == 6 and self.has_former_text:
-            previous = replace(
-                previous, declared=self.declared.former, upstream=tuple(view.former for view in self.upstream)
-            )
-        return (*replace(previous, compact_nodes=(), oldest_version=1).versions, self)
-
-    @cached_property
-    def compact(self) -> "PlannedView":
-        """Itself with the plan that keeps the fewest events; see `fluvial.stream_apps.plan.views.compact`."""
-        if not self.compact_nodes:
-            return self
-        earlier_plans = {**self.earlier_plans, **self.earlier_compact_plans}
-        return replace(self, nodes=self.compact_nodes, compact_nodes=(), earlier_plans=earlier_plans)
-
-    @cached_property
-    def deployable_plans(self) -> "tuple[PlannedView, ...]":
-        """Itself with each plan that workers may continue. The preferred ones come last."""
-        plans = []
-        for view in (view for view in self.versions if view.version >= self.oldest_version):
-            if self.compact_nodes and view.version in (*self.earlier_compact_plans, self.version):
-                plans.append(self.compact.in_version(view.version))
-            plans.append(view)
-        return tuple(plans)
-
-    @property
-    def has_former_text(self) -> bool:
-        """Whether its versions before 6 sort the items of a list by their values, also in the views that it reads."""
-        return any(view.former_text for view in (*self.upstream, self.declared))
-
-    @cached_property
-    def variant_plans(self) -> "tuple[PlannedView, ...]":
-        """Itself with the plan of each `Variant`."""
-        plans = (replace(plan, event_times=self.event_times) for plan in self.plan_variants())
-        return tuple(plan.with_division(self.division) for plan in plans)
-
-    def with_plan(self, version: int, nodes: tuple[Node, ...]) -> "PlannedView":
-        """Return itself with the plan of a later version."""
-        return replace(
-            self, version=version, nodes=nodes, earlier_plans={**self.earlier_plans, self.version: self.nodes}
-        )
-
-    def with_plans(self, version: int, nodes: tuple[Node, ...], compact_nodes: tuple[Node, ...]) -> "PlannedView":
-        """Return itself with the regular and the compact plan of a later version."""
-        former_compact_plan = {self.version: self.compact_nodes} if self.compact_nodes else {}
-        return replace(
-            self.with_plan(version, nodes),
-            compact_nodes=compact_nodes,
-            earlier_compact_plans={**self.earlier_compact_plans, **former_compact_plan},
-        )
-
-    def with_division(self, division: Division) -> "PlannedView":
-        """Return itself with the topics of a division. Its nodes and its digests stay."""
+    def with_division(self, division: Division) -> Self:
+        """Return the view with the topics of a division. Its nodes and its digests stay the same."""
         if division == self.division:
             return self
         tables = {name: replace(table, division=division) for name, table in self.tables.items()}
         return replace(self, division=division, tables=tables)
 
-    def in_version(self, version: int) -> "PlannedView":
-        """Return itself with its newest plan up to a version."""
-        return next(view for view in reversed(self.versions) if view.version <= version)
+    @cached_property
+    def outline(self) -> "PlannedView":
+        """The view with the direct translation of its query, which is the same for all of its plans and never runs.
 
-    @property
-    def original(self) -> "PlannedView":
-        """Itself with its first plan, which decides all that must not depend on the version."""
-        return self.versions[0]
+        It includes the queries of the views that it reads. See `fluvial.stream_apps.plan.views.outline`.
+        """
+        return self if self.nodes == self.outline_nodes else replace(self, nodes=self.outline_nodes)
 
-    @property
-    def has_improved_plan(self) -> bool:
-        """Whether versions 2 to 4 give it other steps than version 1."""
-        return replace(self.in_version(4), version=1).digest != self.original.digest
+    @cached_property
+    def compact(self) -> "PlannedView":
+        """The view with the plan that keeps the fewest events. That is this one if no other can keep fewer."""
+        return next(iter(self._adopt(self.other_plans.list_compact(self.variant))), self)
 
-    @property
-    def digests(self) -> set[str]:
-        """The digests of the states from which workers can continue."""
-        return {digest for version in self.deployable_plans for digest in list_stored_forms(version.digest)}
+    @cached_property
+    def candidate_plans(self) -> "tuple[PlannedView, ...]":
+        """The view with the plan of each `Approach` that has no variant."""
+        return self._adopt(self.other_plans.list_candidates())
+
+    @cached_property
+    def variant_plans(self) -> "tuple[PlannedView, ...]":
+        """The view with each plan that has a `Variant`."""
+        return self._adopt(self.other_plans.list_variants())
+
+    @cached_property
+    def released_plans(self) -> "tuple[PlannedView, ...]":
+        """The view with each plan of an earlier release that workers may continue, the newest first."""
+        return self._adopt(self.other_plans.list_released())
+
+    @cached_property
+    def released_variant_plans(self) -> "tuple[PlannedView, ...]":
+        """The view with each plan of an earlier release that has a `Variant`."""
+        return self._adopt(self.other_plans.list_released_variants())
+
+    def _adopt(self, plans: "Iterable[PlannedView]") -> "tuple[PlannedView, ...]":
+        """Give other plans what the catalog has added to this one."""
+        return tuple(
+            self
+            if plan.nodes == self.nodes and plan.digest == self.digest
+            else replace(plan, event_times=self.event_times, other_plans=self.other_plans).with_division(self.division)
+            for plan in plans
+        )
+
+    def list_deployable_plans(self) -> "Iterator[PlannedView]":
+        """Yield the view with each plan that workers may continue. A plan is only made when the iteration reaches it."""
+        yield self
+        yield from self.candidate_plans
+        yield from self.released_plans
+        yield from self.variant_plans
+        yield from self.released_variant_plans
 
     def as_deployed(self, digests: Collection[str]) -> "PlannedView":
-        """Return the newest version that has one of some stored digests; itself if none has."""
-
-        def find(plans: Iterable[PlannedView]) -> PlannedView | None:
-            return next((plan for plan in plans if any(map(plan.matches, digests))), None)
-
-        return find(reversed(self.deployable_plans)) or (find(self.variant_plans) if any(digests) else None) or self
+        """Return the view with the plan that has one of some stored digests, or else with this plan."""
+        plans = self.list_deployable_plans() if any(digests) else ()
+        return next((plan for plan in plans if any(map(plan.matches, digests))), self)
 
     def can_continue(self, stored_digest: str) -> bool:
-        """Return whether one of its plans has a digest."""
+        """Return whether any of its plans has a stored digest."""
         return self.as_deployed([stored_digest]).matches(stored_digest)
 
     def matches(self, stored_digest: str) -> bool:
-        """Return whether a checkpoint or rebuild with a digest is of this version."""
+        """Return whether a checkpoint or a rebuild with a digest belongs to this plan."""
         return stored_digest in list_stored_forms(self.digest)
+
+    @property
+    def has_former_text(self) -> bool:
+        """Whether earlier releases computed another text for it, or for a view that it reads; see `View.former_text`."""
+        return any(view.former_text for view in (*self.upstream, self.declared))
+
+    @property
+    def has_expiring_input(self) -> bool:
+        """Whether any of its tables has a retention."""
+        return any(table.retention_ms for table in self.tables.values())
+
+    @property
+    def has_joins(self) -> bool:
+        """Whether one of its own nodes keeps the rows of several inputs, as for a join, a subquery or ``EXCEPT``."""
+        return any(isinstance(node, Recompute) and len(node.inputs) > 1 for node in self.nodes)
+
+    def count_whole_queries(self) -> int:
+        """Return how many of its own nodes run a whole query, because that could not be divided into steps."""
+        return sum(isinstance(node, Recompute) and node.fallback is not None for node in self.nodes)
+
+    @property
+    def result_columns(self) -> tuple[str, ...]:
+        """All columns of the last node that workers publish."""
+        return (*self.outputs, *self.alert_columns, *self.place_columns)
 
     @cached_property
     def output_by_name(self) -> dict[str, str]:
@@ -254,8 +251,8 @@ class PlannedView:
 
     @cached_property
     def layout(self) -> ViewLayout:
-        """How its table and result topic store its rows."""
-        return self.former_layout or derive_layout(self.original)
+        """How its table and its result topic store its rows."""
+        return self.layout_without_option or derive_layout(self)
 
     @cached_property
     def unique_key(self) -> tuple[str, ...] | None:
@@ -277,7 +274,7 @@ class PlannedView:
         return tuple(dict.fromkeys([*(name for name in stored_names if name in key), *key]))
 
     def _find_deciding_outputs(self) -> tuple[str, ...] | None:
-        """Return the outputs that decide the task of a row, together with its key. Before version 8, only that key may."""
+        """Return the outputs that decide the task of a row together with its key, or None if its outputs do not tell."""
         traits = self.nodes[-1].traits
         if traits.partitioning is None:
             return () if traits.place != SHUFFLE and self.tables[traits.place].primary_key else None
@@ -286,15 +283,15 @@ class PlannedView:
         deciding_outputs = traits.partitioning
         if self.declared.alert:  # it is repartitioned by a text of these
             deciding_outputs = tuple(self.output_by_name[name] for name in self.key)
-        return deciding_outputs if self.version >= 8 and set(deciding_outputs) <= set(self.outputs) else None
+        return deciding_outputs if set(deciding_outputs) <= set(self.outputs) else None
 
     @cached_property
     def id_key(self) -> tuple[str, ...] | None:
         """The `unique_key` if its published ids follow from that, and so are the same after an edit.
 
-        Otherwise they are those of its last node. In a top N, these stand for the places.
+        Otherwise it publishes the ids of its last node. In a top N, these stand for the places.
         """
-        return self.unique_key if self.version >= 7 and not self.layout.placed_columns else None
+        return None if self.layout.placed_columns else self.unique_key
 
     @cached_property
     def publishes_partitions(self) -> bool:
@@ -312,30 +309,37 @@ class PlannedView:
     def has_microsecond_ids(self) -> bool:
         """Whether its published ids continue the order of its table, which ends with a timestamp of whole milliseconds."""
         layout = self.layout
-        if self.version < 6 or layout.placed_columns or not layout.sort_order:
+        if layout.placed_columns or not layout.sort_order:
             return False
         name, _ = layout.sort_order[-1]
-        is_bucket = any(_computes_bucket(node, self.output_by_name[name]) for node in self.original.nodes)
+        is_bucket = any(_computes_bucket(node, self.output_by_name[name]) for node in self.outline_nodes)
         return layout.cql_types[name] == "timestamp" and not is_bucket
+
+    @property
+    def scanned_views(self) -> "list[PlannedView]":
+        """The views whose changes its own nodes take, each with the plan that it expects of them."""
+        return [node.view for node in self.nodes if isinstance(node, ViewScan)]
 
     @cached_property
     def parts(self) -> "tuple[PlannedView, ...]":
-        """The views whose nodes it runs, each after those that it scans. The last is itself."""
-        scanned = (node.view for node in self.nodes if isinstance(node, ViewScan))
-        parts = {part.name: part for view in scanned for part in view.parts}
+        """The views whose nodes it runs. Each follows the views that it scans, and the last one is this view."""
+        parts = {part.name: part for view in self.scanned_views for part in view.parts}
         return (*(part.with_division(self.division) for part in parts.values()), self)
 
     @property
     def has_shared_shuffle(self) -> bool:
-        """Whether it uses the shuffle topic of all views, and shares the work of the views that it reads."""
-        return self.version >= 3
+        """Whether it uses the shuffle topic of all views, and can share work with them. Only some released plans do not."""
+        return True
 
     @property
     def shuffle_topic(self) -> str:
         """The topic through which all of its exchanges go. It exists only if it is among `topics`."""
-        if self.has_shared_shuffle:
-            prefix = self.result_topic.removesuffix(f"fluvial.{self.name}")
-            return self.division.name_shuffle_topic(prefix + SHARED_SHUFFLE_TOPIC)
+        prefix = self.result_topic.removesuffix(f"fluvial.{self.name}")
+        return self.division.name_shuffle_topic(prefix + SHARED_SHUFFLE_TOPIC)
+
+    @property
+    def own_shuffle_topic(self) -> str:
+        """The `shuffle_topic` of its plans that have no shared one. It can exist until a rebuild has ended such a plan."""
         return self.division.name_shuffle_topic(self.result_topic + SHUFFLE_SUFFIX)
 
     @property
@@ -346,9 +350,7 @@ class PlannedView:
     @property
     def shuffle_schema(self) -> dict[str, Any]:
         """The Avro schema of `shuffle_topic`."""
-        if self.sends_bundles:
-            return BUNDLE_SCHEMA
-        return SHARED_SHUFFLE_SCHEMA if self.has_shared_shuffle else SHUFFLE_SCHEMA
+        return BUNDLE_SCHEMA if self.sends_bundles else SHARED_SHUFFLE_SCHEMA
 
     @cached_property
     def topics(self) -> dict[str, str]:
@@ -364,7 +366,7 @@ class PlannedView:
 
     @property
     def table_topics(self) -> dict[str, str]:
-        """`topics` without the shuffle topic."""
+        """The topics of its tables, by the names of these."""
         return {place: topic for place, topic in self.topics.items() if place != SHUFFLE}
 
     @cached_property
@@ -394,30 +396,28 @@ class PlannedView:
 
     @cached_property
     def batches_backlogs(self) -> bool:
-        """Whether it has the rules of version 5 for backlogs."""
+        """Whether any of its nodes puts off work that the next records of a backlog would make it repeat."""
         return any(isinstance(node, Recompute) and node.batches_backlogs for part in self.parts for node in part.nodes)
 
     @cached_property
     def sorts_backlogs(self) -> bool:
-        """Whether it has a node of version 6. A plan without state is the same as in version 5."""
+        """Whether any of its nodes may take a large input in the order of its scopes."""
         return any(isinstance(node, Recompute) and node.sorts_backlogs for part in self.parts for node in part.nodes)
-
-    @property
-    def begins_with_epochs(self) -> bool:
-        """Whether it has epochs from its first record on. A plan of version 1 may have begun without any."""
-        return self.version >= 2
 
     @cached_property
     def route(self) -> list[str]:
-        """The topics in the order in which changes pass them. The shuffle topic recurs for each exchange of the longest way."""
+        """The topics in the order in which changes pass them. The shuffle topic recurs for each exchange of the longest way.
+
+        The way through the outline counts too, for callers that have another plan than the deployed one.
+        """
         exchanges: dict[Node, int] = {}
-        for node in (node for version in self.versions for part in version.parts for node in part.nodes):
+        for node in (node for part in (*self.parts, self.outline) for node in part.nodes):
             exchanges[node] = isinstance(node, Exchange) + max((exchanges[one] for one in node.sources), default=0)
         return [*self.table_topics.values(), *[self.shuffle_topic] * max(exchanges.values())]
 
     def needs_keys_together(self, table_name: str) -> bool:
         """Return whether its rows are wrong if a record key of a table has records in several partitions."""
-        own = [node for node in self.original.nodes if isinstance(node, Recompute) and node.traits.place == table_name]
+        own = [node for node in self.outline_nodes if isinstance(node, Recompute) and node.traits.place == table_name]
         return bool(self.tables[table_name].primary_key) or any(
             one.traits.partitioning and set(one.traits.partitioning) <= set(access.scope)
             for node in own
@@ -446,7 +446,7 @@ class PlannedView:
 
     @cached_property
     def digest(self) -> str:
-        """The `plan_digest`, which is all that its readers depend on, with its table's options and DuckDB's version."""
+        """The name of this plan in checkpoints. It covers the `plan_digest`, the options of its table and DuckDB's version."""
         digest = self.plan_digest
         if layout := self.declared_layout:
             digest = digest_plan([digest, layout.partition_key, layout.clustering_order, layout.order], {})
@@ -458,66 +458,31 @@ class PlannedView:
 
     @cached_property
     def plan_digest(self) -> str:
-        """A digest of the plan. Formatting, comments and unread columns of tables have no influence."""
+        """A digest of all that its readers depend on. Formatting, comments and unread columns have no influence."""
         tables = [
             (t.name, t.key, t.time, t.identity, t.primary_key, t.version or origin_columns(t), t.deleted)
             for t in self.tables.values()
         ]
+        fields = {name: self.fields_of(name) for name in self.tables}
         stored = [
             (table.name, column.name, column.type)
             for table in self.tables.values()
             for column in table.columns
-            if column.name in self.fields_of(table.name)
+            if column.name in fields[table.name]
         ]
         edges = [[self.nodes.index(one) for one in node.inputs] for node in self.nodes]
         plan = (self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored)
         parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
-        parts += ["epochs"] if self.begins_with_epochs else []
-        parts += ["sharing"] if self.has_shared_shuffle else []
+        parts += self._list_digest_tags()
         # Their scans give other ids, and have frozen states.
         parts += [["expiring rows", table.name] for table in self.tables.values() if table.has_expiring_rows]
         if self.id_key is not None:  # it also decides the order in which its readers get a large epoch
             parts += ["ids by key", [self.output_by_name[name] for name in self.id_key], self.publishes_partitions]
         return digest_plan(parts, self.types)
 
-
-def derive_layout(view: PlannedView) -> ViewLayout:
-    """Return the layout of a view. Without the options of `plan.declared_layout`, it is this:
-
-        SELECT meter, date_trunc('hour', event_time) AS hour, … GROUP BY ALL     → ((meter, month), hour, …)
-        SELECT country, count(*) FROM orders GROUP BY ALL                        → ((country), …)
-        SELECT amount FROM orders                                                → ((fluvial_shard), …)
-
-    Deployments have stored these layouts, so the choices must not change.
-
-    Raises:
-        PipelineError: a column has a reserved name.
-    """
-    for column in view.columns:
-        if column.name.lower().startswith(RESERVED_PREFIX):
-            view.declared.location.refuse(
-                f"view {view.name} has a column {column.name}, but names that begin with "
-                f"{RESERVED_PREFIX} are reserved",
-                "give it another name with AS",
-            )
-    if view.declared_layout:
-        return view.declared_layout
-    columns = tuple((column.name, column.type) for column in view.columns)
-    key = view.key[:MAX_KEY_COLUMNS]
-    if view.time is None:
-        return ViewLayout(view.name, columns, key, None, None, 0 if key else SHARDS_PER_TABLE)
-    outputs = view.output_by_name
-    has_one_row_per_time = view.nodes[-1].traits.is_unique_by(outputs[name] for name in (*key, view.time))
-    is_monthly = has_one_row_per_time and is_coarse(view.nodes, view.types, outputs[view.time])
-    bucket: Literal["day", "month"] = "month" if is_monthly else "day"
-    shards = 0 if key or has_one_row_per_time else SHARDS_PER_BUCKET
-    return ViewLayout(view.name, columns, key, view.time, bucket, shards, view.declared.retention_ms)
-
-
-def is_coarse(nodes: Sequence[Node], types: Mapping[str, str], column: str) -> bool:
-    """Return whether the times in a column of the nodes are known to be at least an hour apart."""
-    expressions = (node.computed.get(column, "") for node in nodes if isinstance(node, Map))
-    return types[column] == "DATE" or any(map(_HOURS_OR_LONGER.match, expressions))
+    def _list_digest_tags(self) -> list[str]:
+        """Return the words that tell this plan from released ones with the same nodes, which run differently."""
+        return ["epochs", "sharing"]
 
 
 def _computes_bucket(node: Node, column: str) -> bool:

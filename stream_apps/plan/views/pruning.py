@@ -22,7 +22,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     find_functions,
     freezes_matches,
 )
-from fluvial.stream_apps.plan.views.traversal import list_nodes
+from fluvial.stream_apps.plan.views.traversal import list_nodes, with_inputs
 
 
 def prune_columns(root: Node, outputs: Set[str]) -> Node:
@@ -35,7 +35,7 @@ def prune_columns(root: Node, outputs: Set[str]) -> Node:
         for source in node.inputs:
             needed[source] |= reads
     for node in nodes:
-        pruned[node] = replace(pruned[node], inputs=tuple(pruned[source] for source in node.inputs))
+        pruned[node] = with_inputs(pruned[node], tuple(pruned[source] for source in node.inputs))
     return pruned[root]
 
 
@@ -74,4 +74,4 @@ def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
             select = {column: text for column, text in node.select.items() if column not in unused}
             reads = columns_in(node.clauses, *select.values(), repr(node.accesses), *node.event_times)
             node = replace(node, select=select)
-    return replace(node, columns=columns), reads
+    return (node if columns == node.columns else replace(node, columns=columns)), reads

@@ -13,7 +13,7 @@ from fluvial.stream_apps.plan.views.time_grid import find_time_grid
 
 def derive_hints(view: PlannedView) -> ReadingHints:
     """Return the time, the order, the step and the zone of a view. Its option ``order`` counts before its query."""
-    view = view.original
+    view = view.outline
     query = parse_query(view.declared.select)
     columns = [column.name for column in view.columns]
     declared_order = resolve_order(view.declared, dict(view.layout.columns))

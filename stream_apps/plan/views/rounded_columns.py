@@ -35,7 +35,7 @@ def has_doubles(sql_type: str) -> bool:
 
 def find_rounded_columns(view: PlannedView) -> set[str]:
     """Return the names of these columns. It may include some that have no doubles."""
-    view = view.original
+    view = view.outline
     rounded: set[str] = set()
     for node in view.nodes:
         if isinstance(node, ViewScan):

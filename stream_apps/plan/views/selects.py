@@ -10,11 +10,11 @@ from fluvial.stream_apps.plan.views.aggregates import plan_aggregation, plan_gro
 from fluvial.stream_apps.plan.views.builder import columns_of
 from fluvial.stream_apps.plan.views.clock_flags import plan_flags
 from fluvial.stream_apps.plan.views.compact.wide_sums import divide_running_sum
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.from_clause import Environment
 from fluvial.stream_apps.plan.views.names import Field, Namespace, Relation
 from fluvial.stream_apps.plan.views.nodes import Node
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError, Obstacle
+from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 from fluvial.stream_apps.plan.views.subqueries import SubqueryPlanner
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
@@ -77,7 +77,7 @@ class SelectPlanner:
         targets = self._modifiers.get("DISTINCT_MODIFIER", {}).get("distinct_on_targets", ())
         is_ordered = bool(targets) or "LIMIT_MODIFIER" in self._modifiers
         if not is_ordered and find(query["modifiers"], is_unnesting):
-            is_ordered = self._builder.corrects(PlanFault.REPEATED_UNNEST)
+            is_ordered = self._builder.handles(SpecialCase.REPEATED_UNNEST)
         # The expressions that are still to be computed. Each node replaces some of their parts by its columns.
         clauses = {
             "select": select,
@@ -91,7 +91,7 @@ class SelectPlanner:
             node = self._subqueries.filter(node, clauses.pop("having"))
         # Several unnest calls advance side by side, so one node must run them all.
         has_scattered_unnest = bool(find([clauses["distinct_on"], find(clauses, is_subquery)], is_unnesting))
-        unnests_first = has_scattered_unnest and self._builder.corrects(PlanFault.REPEATED_UNNEST)
+        unnests_first = has_scattered_unnest and self._builder.handles(SpecialCase.REPEATED_UNNEST)
         before_unnest = [clauses["qualify"], find(clauses, is_window)]
         node, columns = self._subqueries.lift(node, before_unnest if unnests_first else clauses)
         clauses = substitute(clauses, columns)

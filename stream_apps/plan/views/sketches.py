@@ -17,7 +17,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder, exchange, gather, is_gathered, unite_columns
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.groups import compute_arguments, recompute_groups
 from fluvial.stream_apps.plan.views.mergeable import MergeablePlanner, is_mergeable
 from fluvial.stream_apps.plan.views.nodes import Map, Node, Reduce, columns_in, is_number
@@ -71,9 +70,7 @@ def plan_sketches(
 
 def _reduce(builder: Builder, rows: Node, key: tuple[str, ...], calls: Sequence[Tree]) -> tuple[Node, list[str]] | None:
     """Return the groups with a column for each call, if one `Reduce` can compute them."""
-    needs_branches = builder.variant == "separate" or (
-        builder.is_correcting and PlanFault.UNUSED_COLUMN in builder.faults
-    )
+    needs_branches = builder.variant == "separate" or builder.avoids_unused_aggregates
     if needs_branches or not key or not can_be_read_again(rows) or not is_gathered(rows, key):
         return None
     sketched = {signature(call): arguments_of(call)[0] for call in calls if function_of(call) == QUANTILE_SKETCH}

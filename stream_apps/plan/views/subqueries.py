@@ -8,7 +8,6 @@ from fluvial.stream_apps.plan.views.clock import reads_clock
 from fluvial.stream_apps.plan.views.clock_flags import plan_flags
 from fluvial.stream_apps.plan.views.compact.correlated import compact_correlated, compact_existence
 from fluvial.stream_apps.plan.views.decorrelation import Decorrelated, decorrelate
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.filters import filter_here, plan_filter, split_condition
 from fluvial.stream_apps.plan.views.from_clause import Correlated, Environment, plan_from, tables_in, take_conditions
 from fluvial.stream_apps.plan.views.join_order.greedy import order_joins
@@ -18,6 +17,7 @@ from fluvial.stream_apps.plan.views.names import Namespace, Relation, find_shado
 from fluvial.stream_apps.plan.views.nodes import Node
 from fluvial.stream_apps.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.stream_apps.plan.views.rules.unused_columns import can_fail
+from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 from fluvial.stream_apps.plan.views.subquery_joins import is_null_without, join_subquery
 from fluvial.stream_apps.plan.views.syntax import (
     Tree,
@@ -60,7 +60,7 @@ class SubqueryPlanner:
             inner = self._environment.plan_query(query)
             columns = inner.columns
             if expression["subquery_type"] == "EXISTS" and can_fail(self._builder, inner.node, set(columns)):
-                columns = ["1"] if self._builder.corrects(PlanFault.UNUSED_COLUMN) else columns
+                columns = ["1"] if self._builder.handles(SpecialCase.UNUSED_COLUMN) else columns
             plan = Correlated(inner.node, parse_query(f"SELECT {', '.join(columns)} FROM __input1"))
         except NotDivisibleError:  # it names columns of the outer query
             plan = self.plan_correlated(query, outer)
@@ -78,7 +78,7 @@ class SubqueryPlanner:
         inner = self.filter_early(joined, where)
         # The members of an inner column hide an outer table of its name.
         hidden = find_shadowed_tables(query, inner.fields, self._builder.types) & {one.table for one in outer.fields}
-        if hidden and self._builder.corrects(PlanFault.TABLE_OR_COLUMN):
+        if hidden and self._builder.handles(SpecialCase.TABLE_OR_COLUMN):
             fields = (replace(one, table="") if one.table in hidden else one for one in outer.fields)
             outer = replace(outer, fields=tuple(fields))
         select, namespace = Namespace(inner.fields, outer=outer).resolve_select(query["select_list"])
@@ -103,7 +103,7 @@ class SubqueryPlanner:
         plan = Correlated(rows, resolved, conditions, names)
         if self._builder.is_compacting:
             return compact_correlated(self._builder, plan)
-        if not self._builder.is_optimizing:
+        if not self._builder.is_reordering:
             return plan
         if decorrelated := decorrelate(self._builder, rows, resolved, conditions):
             return replace(plan, decorrelated=decorrelated)
@@ -157,7 +157,7 @@ class SubqueryPlanner:
 
     def filter_source(self, source: Relation, conditions: Sequence[Tree]) -> Node:
         """Like `filter`, for the ``FROM`` of a query. Its joins may change their order, and follow ``IN`` and ``EXISTS``."""
-        if not self._builder.is_optimizing or self._builder.is_compacting:
+        if not self._builder.is_reordering or self._builder.is_compacting:
             return self.filter(source.node, conditions)
         plain = [condition for condition in conditions if not find(condition, is_subquery)]
         semi_joins = []

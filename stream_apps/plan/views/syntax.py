@@ -29,6 +29,12 @@ _AGGREGATE_MACROS = (
 )  # fmt: skip
 _UNNESTING = ("unnest", "unlist", "generate_subscripts", "regexp_split_to_table")
 
+_BRANCHES = (dict, list)
+# These match in the JSON of a tree, but never inside one of its strings, where quotes are escaped.
+_LOCATION = re.compile(r', "query_location\w*": \w+')
+_COLUMN = re.compile(r'(?<="column_names": )\["(__c\d+)"\]')
+_PRINTED_COLUMN = re.compile(r"__printed(\d+)")
+
 _threads = threading.local()
 
 
@@ -46,8 +52,9 @@ def open_cursor() -> Any:
     return install_functions(_open_planning_database()).cursor()
 
 
+@lru_cache(4096)
 def fetch_value(expression: str) -> Any:
-    """Return the value of a constant expression."""
+    """Return the value of a constant expression. Values are shared: never change one."""
     with open_cursor() as cursor:
         return cursor.execute(f"SELECT {expression}").fetchall()[0][0]
 
@@ -159,7 +166,13 @@ def print_deep(tree: Tree) -> str:
 
 
 def _print_tree(query: Tree) -> str:
-    return _print_statement(json.dumps({"error": False, "statements": [{"node": query, "named_param_map": []}]}))
+    # Without its locations, and with its columns numbered from 0, a tree has mostly been printed before.
+    serialized = json.dumps({"error": False, "statements": [{"node": query, "named_param_map": []}]})
+    numbers: dict[str, int] = {}
+    serialized = _COLUMN.sub(lambda column: f'["__printed{numbers.setdefault(column[1], len(numbers))}"]', serialized)
+    text = _print_statement(_LOCATION.sub("", serialized))
+    columns = list(numbers)
+    return _PRINTED_COLUMN.sub(lambda number: columns[int(number[1])], text) if columns else text
 
 
 @lru_cache(4096)
@@ -222,14 +235,13 @@ def conjuncts_of(condition: Tree | None) -> list[Tree]:
 
 def walk(tree: Any) -> Iterator[Tree]:
     """Yield every object in a tree, parents first, including those in subqueries."""
-    pending = [tree]
+    pending = [tree] if isinstance(tree, dict | list) else []
     while pending:
         part = pending.pop()
-        if isinstance(part, dict):
+        if type(part) is dict:
             yield part
-            pending += reversed(part.values())
-        elif isinstance(part, list):
-            pending += reversed(part)
+            part = part.values()
+        pending += [child for child in reversed(part) if type(child) in _BRANCHES]
 
 
 def rewrite(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
@@ -275,12 +287,7 @@ def find(tree: Any, is_match: Callable[[Tree], bool]) -> list[Tree]:
 
 def signature(expression: Tree) -> str:
     """Return a text that is equal for equal expressions, wherever they are written."""
-    copy = json.loads(json.dumps(expression | {"alias": ""}), object_hook=_drop_locations)
-    return json.dumps(copy, sort_keys=True)
-
-
-def _drop_locations(part: Tree) -> Tree:
-    return {key: child for key, child in part.items() if "query_location" not in key}
+    return _LOCATION.sub("", json.dumps(expression | {"alias": ""}, sort_keys=True))
 
 
 def substitute(tree: Any, columns: dict[str, str]) -> Any:

@@ -46,7 +46,7 @@ class _Rounding:
 def find_time_grid(view: PlannedView, time: str) -> TimeGrid | None:
     """Return the step of one of a view's columns; None if its values are not known to be regular."""
     outputs = view.output_by_name
-    tracer = _Tracer(view.original)
+    tracer = _Tracer(view.outline)
     try:
         step = tracer.find_step(outputs[time])
         end = tracer.find_step(outputs["window_end"]) if time == "window_start" and "window_end" in outputs else None

@@ -9,7 +9,6 @@ from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder
 from fluvial.stream_apps.plan.views.expiry.event_times import list_frozen_times
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.nodes import (
     IS_STALE,
     POSITION,
@@ -22,6 +21,7 @@ from fluvial.stream_apps.plan.views.nodes import (
     Total,
     is_number,
 )
+from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 from fluvial.stream_apps.plan.views.syntax import Tree, arguments_of, column_of, function_of, print_expression
 
 # A sum of doubles is recomputed after a removal if its terms were so much larger than it is: its rounding error is then about
@@ -57,8 +57,8 @@ def only_if(condition: str | None, value: str) -> str:
 def print_mean(builder: Builder, total: str, count: str, sql_type: str) -> str:
     """Return the mean of values of a type. Converting an exact sum to a double before the division would round it twice."""
     decimal = re.fullmatch(r"DECIMAL\(\d+,\d+\)", sql_type)
-    fault = PlanFault.DECIMAL_MEAN if decimal else PlanFault.INTEGER_MEAN
-    if (decimal or sql_type in ("BIGINT", "UBIGINT", "HUGEINT")) and builder.corrects(fault):
+    case = SpecialCase.DECIMAL_MEAN if decimal else SpecialCase.INTEGER_MEAN
+    if (decimal or sql_type in ("BIGINT", "UBIGINT", "HUGEINT")) and builder.handles(case):
         # Through a text, because multiplying by a power of ten could overflow.
         digits = f"translate({total}::VARCHAR, '.', '')::HUGEINT" if decimal else f"{total}::HUGEINT"
         state = f"{{'count': {count}::UBIGINT, 'value': {digits}}}"
@@ -168,7 +168,7 @@ class TotalPlanner:
             self._stale_conditions.append(
                 f"NOT isfinite(sum({total})) OR {self._merged[magnitude]} > {MOST_CANCELLATION} * abs(sum({total}))"
             )
-            if self._builder.corrects(PlanFault.REMOVED_DOUBLES):
+            if self._builder.handles(SpecialCase.REMOVED_DOUBLES):
                 high, low = self._add_exact_parts(term)
                 self._double_sums[total] = magnitude, high, low
         return total

@@ -25,8 +25,13 @@ def rewrite_nodes(root: Node, rule: Callable[[Node], Node]) -> Node:
     """Apply a rule to each node, after its inputs."""
     rewritten: dict[Node, Node] = {}
     for node in list_nodes(root):
-        rewritten[node] = rule(replace(node, inputs=tuple(rewritten[one] for one in node.inputs)))
+        rewritten[node] = rule(with_inputs(node, tuple(rewritten[one] for one in node.inputs)))
     return rewritten[root]
+
+
+def with_inputs(node: Node, inputs: tuple[Node, ...]) -> Node:
+    """Return a node with some inputs. It is only copied if these are new, because most rules change few nodes."""
+    return node if inputs == node.inputs else replace(node, inputs=inputs)
 
 
 def as_tree(root: Node) -> Node:

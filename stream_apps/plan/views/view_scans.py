@@ -7,11 +7,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder
-from fluvial.stream_apps.plan.views.faults import PlanFault
+from fluvial.stream_apps.plan.views.digests import digest_nodes
 from fluvial.stream_apps.plan.views.lossy_types import is_lossy
 from fluvial.stream_apps.plan.views.names import Field, Relation
 from fluvial.stream_apps.plan.views.nodes import DeltaJoin, KeptEvents, Map, Node, Recompute, Scan, Traits, ViewScan
 from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.special_cases import SpecialCase
+from fluvial.stream_apps.plan.views.traversal import list_nodes
 
 
 def can_be_scanned(view: PlannedView) -> bool:
@@ -30,13 +32,13 @@ def is_worth_scanning(view: PlannedView) -> bool:
         return True
     has_events = any(isinstance(node, Scan) and not node.traits.is_changing for node in view.nodes)
     stateful = (node for node in view.nodes if isinstance(node, Recompute) and node.inputs)
-    return any(not (has_events and isinstance(node, DeltaJoin | KeptEvents)) for node in stateful)
+    return any(not (has_events and type(node) in (DeltaJoin, KeptEvents)) for node in stateful)
 
 
 def keeps_types(view: PlannedView) -> bool:
     """Return whether a reader gets from its rows the same types and values as from its query."""
     has_lossy_column = any(is_lossy(column.type) for column in view.columns)
-    return not has_lossy_column and view.faults.isdisjoint((PlanFault.LOSSY_TYPE, PlanFault.UNTYPED_NULL))
+    return not has_lossy_column and view.special_cases.isdisjoint((SpecialCase.LOSSY_TYPE, SpecialCase.UNTYPED_NULL))
 
 
 def scan_view(builder: Builder, view: PlannedView) -> Relation:
@@ -63,6 +65,16 @@ def rename_outputs(node: Node, sources: Mapping[str, str]) -> Node:
         computed = {column: node.computed.get(source, source) for column, source in sources.items()}
         return replace(node, columns=tuple(sources), traits=traits, computed=computed)
     return Map(inputs=(node,), columns=tuple(sources), traits=traits, computed=sources)
+
+
+def digest_steps(view: PlannedView) -> str:
+    """Return a digest of a view's own nodes that ignores how `rename_outputs` has named their results."""
+    sources = {f"output{number}": column for number, column in enumerate(view.result_columns)}
+    last = view.nodes[-1]
+    while isinstance(last, Map) and not last.where and set(last.computed.values()) <= set(last.inputs[0].columns):
+        sources = {output: last.computed.get(column, column) for output, column in sources.items()}
+        last = last.inputs[0]
+    return digest_nodes(list_nodes(rename_outputs(last, sources)), view.types)
 
 
 def _rename_traits(traits: Traits, new_names: Mapping[str, str]) -> Traits:

@@ -1,6 +1,6 @@
-"""Finds the version of its plan with which each view is deployed. That decides which shuffle topic it uses.
+"""Finds the plan with which each view is deployed. That decides which shuffle topic it uses, and how often.
 
-A catalog has the newest versions. Whoever follows the records of running views needs the deployed ones instead.
+A catalog has the plans that new views would get. Whoever follows the records of running views needs the deployed ones instead.
 """
 
 from collections.abc import Sequence
@@ -10,13 +10,15 @@ from fluvial.base.transport.deployment import DeploymentRecord, open_worker_reco
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.digest_suffixes import remove_suffixes
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: DeploymentRecord | None = None) -> Catalog:
     """Return a catalog whose views have the deployed topics. Blocking; needs no access to checkpoints.
 
-    A view whose versions all have the same topics keeps its newest plan; see `read_running_catalog`.
+    A view without a shuffle topic keeps its present plan, because all of its plans have the same topics.
 
     Raises:
         TransportError: Kafka does not answer.
@@ -25,20 +27,20 @@ def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: Depl
         return catalog
     deployment = deployment or read_deployment(settings)
     catalog = catalog.with_division(deployment.division)
-    views = [view for view in catalog.newest.views if any(other.route != view.route for other in view.deployable_plans)]
+    views = [view for view in catalog.newest.views if SHUFFLE in view.topics]
     if not views:
         return catalog
     digests = read_recorded_digests(settings, views, deployment)
     # Such a view is new, edited, of another worker group, or run by workers that record no digests.
     if unknown_views := [view for view in views if not view.can_continue(digests.get(view.name, ""))]:
-        own_topics = {view.original.shuffle_topic for view in unknown_views}
+        own_topics = {view.own_shuffle_topic for view in unknown_views}
         topics = KafkaAdmin.connect(settings.kafka).find_partition_counts(own_topics)
-        digests |= {view.name: view.original.digest for view in unknown_views if view.original.shuffle_topic in topics}
+        digests |= {view.name: as_first_plan(view).digest for view in unknown_views if view.own_shuffle_topic in topics}
     return catalog.with_versions(digests)
 
 
 def read_running_catalog(settings: Settings, catalog: Catalog) -> Catalog:
-    """Like `read_deployed_catalog`, but all views also have the deployed nodes and digests."""
+    """Return a catalog in which all views have their deployed plans. Blocking; raises like `read_deployed_catalog`."""
     if not catalog.tables:
         return catalog
     deployment = read_deployment(settings)
@@ -63,16 +65,16 @@ def read_recorded_digests(
 
 
 def list_recorded_views(settings: Settings) -> set[str]:
-    """Return the views of which workers have recorded any version. Blocking."""
+    """Return the views of which workers have recorded any plan. Blocking."""
     keys = (key.split("|") for key in open_worker_records(settings).read_encoded())
     return {parts[1] for parts in keys if parts[0] == "plan" and parts[2] == str(settings.worker.generation)}
 
 
 def record_digests(settings: Settings, views: Sequence[PlannedView]) -> None:
-    """Record the versions of views that have no rebuild. Blocking."""
+    """Record the plans of views that have no rebuild. Blocking."""
     open_worker_records(settings).write({_name_record(settings, view): remove_suffixes(view.digest) for view in views})
 
 
 def _name_record(settings: Settings, view: PlannedView) -> str:
     # With the digest in the key, a start with an edited view decides nothing about the deployed one.
-    return f"plan|{view.name}|{settings.worker.generation}|{remove_suffixes(view.original.digest)}"
+    return f"plan|{view.name}|{settings.worker.generation}|{remove_suffixes(as_first_plan(view).digest)}"

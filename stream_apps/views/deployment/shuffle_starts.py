@@ -14,7 +14,8 @@ from fluvial.base.transport.deployment import DeploymentRecord, open_worker_reco
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.shuffle_schemas import SHARED_SHUFFLE_TOPIC
 from fluvial.stream_apps.worker.first_offsets import FirstOffsets
 from fluvial.stream_apps.worker.tasks.topic_guard import require_same_shape
 

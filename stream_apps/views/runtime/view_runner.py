@@ -1,11 +1,15 @@
-"""Runs the plan of one view in one partition, and refreshes it at offsets that the log decides.
+"""Runs the plan of one view in one partition.
 
-    records ─► EpochInput ─► Dataflow ─┬─► Outbox ─► published rows, and the views that read it
+    records ─► EpochInput ─► Dataflow ─┬─► OutputBuffer ─► published rows, and the views that read it
                                        └─► messages for the shuffle topic, or for its own input if it is the only task
 
-If a clock decided, a worker could publish a row that its successor never computes, and so never deletes. Instead, a worker with
-dirty rows writes a *mark* into its partition, and whoever reads that mark refreshes there. In a backlog, the size of the records
-since the last refresh decides. So all workers publish the same changes with the same versions.
+Changes of the view's input wait in the `EpochInput`. A *refresh* runs the nodes of the `Dataflow` on them, and publishes what is
+consistent afterwards. A runner is *dirty* while it has changes whose effect is not published yet.
+
+Refreshes happen at offsets that the log decides. If a clock decided, a worker could publish a row that its successor never
+computes, and so never deletes. Instead, a worker with a dirty runner writes a *mark* into its partition, and whoever reads that
+mark refreshes there. In a backlog, the size of the records since the last refresh decides. So all workers publish the same
+changes with the same versions. docs/design.md follows one record along this way.
 """
 
 import hashlib
@@ -79,23 +83,26 @@ from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.operators.protocol import Arrays, Flow, OperatorContext
 
-# Once this share of the changes of a refresh are removals, the rows of a backlog wait for its end.
+# If this share of the changes of a refresh are removals, a backlog keeps replacing rows. They then wait for its end.
 HELD_REMOVAL_SHARE = 0.1
 _MAX_GENERATION = 1 << 62
 
 
 @dataclass(slots=True)
 class Refresh:
-    """What a view publishes at one record, whose offset is the version of that output.
+    """The output of one refresh.
 
     Attributes:
-        changes: those of its rows.
-        messages: by exchange, as pairs of the receiving partition and the message.
-        finished_before: if it has finished an epoch, the offset before which that has all records.
-        ended_epoch: that epoch, if it is one of all partitions; otherwise 0.
+        offset: the offset of the record that has caused it, which becomes the version of the published rows.
+        time_ms: the broker time of that record.
+        changes: the rows to add to the view and to remove from it.
+        messages: what to send through the shuffle topic, by the number of the exchange, each with its receiving partition.
+        failures: the rows and groups that the nodes have left out. They become dead letters.
+        finished_before: if it has finished an epoch, that epoch includes all records before this offset.
+        ended_epoch: the number of that epoch, if all partitions share it; otherwise 0.
         ends_purge: whether that epoch has had an erasure.
-        remaining_rows: those of the last node after these changes, by mark; see `dataflow.erasures`.
-        horizons: those of that epoch, or of the one whose barriers it sends, by table.
+        remaining_rows: for each erasure, the rows of the view that have survived it; see `dataflow.erasures`.
+        horizons: for each table, the time before which its events have expired, as of that epoch or of the barriers that it sends.
         next_generation: if its record is the mark of a switchover, the generation of the view that takes over.
     """
 
@@ -114,12 +121,14 @@ class Refresh:
 
 @dataclass(slots=True)
 class RunnerOutput:
-    """What a runner has made of a batch.
+    """What a runner has made of a batch of records. A *row* here is the index of a record in that batch.
 
     Attributes:
-        refreshes: by the row of their record.
-        shuffled_rows: those of the records with pieces for it, and ``new_rows`` those with a piece that is no repetition.
-        erasures: see `Operator.erasures`.
+        refreshes: its refreshes, by the row of the record that has caused each.
+        alerts: the alerts that fire or resolve, as columns.
+        shuffled_rows: the rows of the records that carry shuffled data for this runner.
+        new_rows: those of them whose data it had not received before.
+        erasures: how many of the refreshes have worked on an erasure; see `Operator.erasures`.
         has_new_progress: False if the batch has at most added to the changes that wait for an epoch.
     """
 
@@ -132,7 +141,14 @@ class RunnerOutput:
 
 
 class _Round(NamedTuple):
-    """One run of the nodes in a refresh. ``barriers`` has the epochs that end after its changes, by exchange."""
+    """One run of the nodes. A refresh has several if the runner receives its own shuffled messages.
+
+    Attributes:
+        is_due: whether the barriers have arrived that let an exchange, or the whole view, end the current epoch.
+        open_channels: the inputs from which the nodes have yet to get changes of that epoch.
+        computed: what the nodes have returned.
+        barriers: the epoch that each exchange ends after these changes.
+    """
 
     is_due: bool
     open_channels: frozenset[int]
@@ -141,7 +157,7 @@ class _Round(NamedTuple):
 
 
 class StoredPosition(NamedTuple):
-    """A runner's bytes since its last refresh and its lineage, stored as the array ``part``."""
+    """The array ``part`` of a checkpoint: the bytes that a runner has read since its last refresh, and its lineage."""
 
     unrefreshed_bytes: int
     lineage: int
@@ -153,40 +169,48 @@ def read_applied_times(arrays: Arrays) -> tuple[dict[str, int], int]:
 
 
 def _locate_failure(failure: Failure, table: StoredTable | None) -> Failure:
-    """Nodes only know the number of an event, and not its offset."""
+    """Return a failure with the offset of its event, in place of the number by which the nodes know that."""
     if table is None or failure.offset is None:
         return failure
     return replace(failure, offset=table.offset_of(failure.offset))
 
 
 def _describe_plan(view: PlannedView) -> tuple[object, ...]:
-    """The digest leaves out what changes no state, such as the names of columns."""
-    return view.digest, view.version, view.declared, view.upstream, view.tables, view.outputs, view.division
+    """Return all that a runner uses of a view. The digest would not do, because it leaves out the names of columns."""
+    return view.digest, view.declared, view.upstream, view.tables, view.outputs, view.division
 
 
 class ViewRunner:
     """Runs the plan of one view in one partition, as a vertex of the `ViewGraph`.
 
-    Its state and output follow from its log, whichever views it runs for.
+    A view also runs the plans of the views that it reads, so several views may need the same runner. They can share it, because
+    its state and its output depend only on the log.
 
     Attributes:
-        lineage: a checksum of its first rows, and of the offsets of its input and refreshes. It proves that a copy is equal.
-        recipients: the names under which it sends and receives shuffled records; see `ViewGraph`.
-        published_before: while it is dirty, all that follows from the records before this offset is published.
-        awaits_mark: whether this process has written a mark for it, at the time ``marked_at``, and has not read it yet.
-        refreshes: how many it has had in this process. DuckDB has taken ``statement_seconds`` for the last.
-        has_sorted: whether the open epoch has sorted a backlog in this process. Many of its files end with that epoch.
+        lineage: a checksum of the rows with which it began, and of the offsets of its input and its refreshes. Two runners of one
+            plan with the same lineage have the same state, so one can replace the other.
+        recipients: the views, with their generations, for which it sends and receives shuffled records; see `ViewGraph`.
+        schedule: decides at which records it refreshes.
+        alerts: the state of its alerts, if its rows are alerts.
+        awaits_mark: whether this process has written a mark for it, and has not read that yet.
+        marked_at: the monotonic time at which this process has written its last mark.
+        statement_seconds: the CPU time of the statements of its last refresh.
+        published_before: while it is dirty, everything that follows from the records before this offset is published.
+        dirty_since_ms: the broker time from which on it has been dirty, or None.
+        refreshes: how many refreshes it has had in this process.
+        has_sorted: whether it has sorted a backlog in the open epoch. Many of its files are then only needed until the end of that.
     """
 
     input_class: type[EpochInput] = EpochInput
-    #: Whether shuffled records for others bring its next refresh closer.
+    #: Whether the shuffled records for other runners count towards the bytes after which it refreshes.
     counts_all_records = False
-    #: Whether its output is the same for all generations.
+    #: Whether several views can share it, because its output does not depend on their generations.
     can_be_shared = True
 
     def __init__(
         self, view: PlannedView, place: str, recipient: str, context: OperatorContext, workspace: Workspace
     ) -> None:
+        """Create a runner without rows. ``place`` is a table or `SHUFFLE`, and ``recipient`` the view that it runs for."""
         if view.division.is_routed and (obstacle := explain_unsafe_ids(view)):
             raise FluvialError(obstacle, hint=APPLY_HINT)
         self.view = view
@@ -213,7 +237,7 @@ class ViewRunner:
         self.schedule = RefreshSchedule(REFRESH_HEADER + view.name, self._list_mark_generations())
         self.lineage = 0
         self.recipients: tuple[str, ...] = (recipient,)
-        # The rest is in no checkpoint.
+        # The remaining attributes only guide marks and reports, and are in no checkpoint.
         self.awaits_mark = False
         self.marked_at = -math.inf
         self.statement_seconds = 0.0
@@ -224,16 +248,16 @@ class ViewRunner:
 
     @property
     def logical_partitions(self) -> LogicalPartitions | None:
-        """The logical partitions of its rows; None in division 0."""
+        """The logical partitions that its rows belong to, which keep their ids through a resize; None in division 0."""
         return self.dataflow.logical_partitions
 
     def set_logical_partitions(self, logical_partitions: LogicalPartitions | None) -> None:
-        """Open empty nodes with some logical partitions, or with those of a new view. It must not have received anything."""
+        """Replace its nodes by empty ones with some logical partitions. None chooses those of a new view."""
         view = self.view
         place = self._place
         context = self._context
         workspace = self._workspace
-        # The plan of a former version may have an outdated declaration.
+        # While a view is rebuilt, its replaced version may have an outdated declaration of the table.
         declared = next((step.table for step in context.plan.tables), view.tables.get(place))
         table = None if declared is None else open_table(declared, workspace, context.partition)
         self.dataflow = Dataflow(view, place, context.partition, workspace, table, logical_partitions)
@@ -247,16 +271,17 @@ class ViewRunner:
         )
 
     def _list_mark_generations(self) -> range:
-        """Marks count for all generations, because a reader may outlive the generation with which it began."""
+        """Return the generations whose marks count: all, because a reader may outlive the one with which it began."""
         return range(self._context.deployment.worker_generation, _MAX_GENERATION)
 
     @property
     def is_dirty(self) -> bool:
-        """Whether anything is not published yet, or not followed by its barrier."""
+        """Whether it has changes whose effect is not published yet, or not yet followed by a barrier."""
         return self.input.is_dirty or bool(self._outbox)
 
     @property
     def _has_consistent_rows(self) -> bool:
+        """Whether its published rows are the result of its query, so that alerts may follow from them."""
         return not self.is_dirty
 
     def list_clock_filters(self) -> list[ClockFilterRunner]:
@@ -265,19 +290,22 @@ class ViewRunner:
         return [runner for runner in runners if isinstance(runner, ClockFilterRunner)]
 
     def expect_mark(self, now: float) -> None:
-        """Note that a mark is on its way, so that its other readers write none."""
+        """Note that a mark for it is on its way, so that the other views which share it write no further one."""
         self.awaits_mark = True
         self.marked_at = now
 
     def add_recipients(self, recipients: Sequence[str]) -> None:
-        """Send and receive for those of an equal runner too, from now on."""
+        """Also send and receive for the recipients of an equal runner, which this one replaces."""
         self.recipients = tuple(dict.fromkeys([*self.recipients, *recipients]))
 
     def try_move(self, view: PlannedView, context: OperatorContext) -> bool:
-        """Continue in the stage of a new revision if its view is unchanged there, and no other operator has taken it."""
+        """Move into the stage of a new revision, which saves restoring it there. Return whether that is possible.
+
+        Its view must be unchanged in that revision, and no other operator may have taken it along already.
+        """
         is_taken = self._context.plan is context.plan
         is_unchanged = _describe_plan(view) == _describe_plan(self.view)
-        # Alerts follow the record of their rebuild.
+        # Alerts depend on the status of their rebuild, which a revision may change.
         if is_taken or not is_unchanged or self.alerts is not None:
             return False
         self._context = context
@@ -285,7 +313,7 @@ class ViewRunner:
         return True
 
     def copy_for(self, recipients: Sequence[str]) -> Self:
-        """Return a runner with the same state and files."""
+        """Return a runner with the same state for some recipients. The two share their files, which never change."""
         copy = type(self)(self.view, self._place, recipients[0], self._context, self._workspace)
         copy.restore(arrays_of(self.state()))
         copy.recipients = tuple(recipients)
@@ -296,7 +324,10 @@ class ViewRunner:
     # --- the first rows
 
     def begin_with(self, table: StoredTable, frozen: Mapping[str, Arrays]) -> None:
-        """Begin with the rows of the table, and with the frozen states at its horizon."""
+        """Give a new runner the stored rows of its table as its first input.
+
+        ``frozen`` has the states that summarize the table's expired events, by the digests of their steps.
+        """
         self.input.begin_with(table)
         digest = hashlib.blake2b(repr(table.history.to_json()).encode(), digest_size=7)
         if horizon_ms := table.history.horizon_ms:
@@ -308,7 +339,10 @@ class ViewRunner:
         self._extend_lineage(int.from_bytes(digest.digest()))
 
     def continue_after(self, settled: Sequence["ViewRunner"]) -> None:
-        """See `ViewOperator.continue_after`. Runners that were equal in all partitions stay so."""
+        """Continue the epochs that the view has finished in all partitions of a replaced log, as after a resize.
+
+        Runners that were equal in all of these partitions get equal lineages, and so can be shared again.
+        """
         self.input.continue_after([runner.input for runner in settled])
         for runner in settled:
             self._scan_cutoffs.extend(runner._scan_cutoffs)
@@ -321,7 +355,13 @@ class ViewRunner:
     def add_first_rows(
         self, running: Mapping[str, "ViewRunner"], table: StoredTable | None, scanned: Mapping[str, FrozenScan]
     ) -> None:
-        """Begin with the rows that some of the views which it reads have published so far. Both mappings are by name."""
+        """Give a new runner the rows of the views that it reads as its first input.
+
+        Args:
+            running: by name, the runners of those views that continue a state, and so will not publish their present rows again.
+            table: its partition of the table, unless it is in the shuffle topic.
+            scanned: by name, the frozen rows of the views that it reads.
+        """
         for number, scan in self.input.view_scans.items():
             if (frozen := scanned.get(scan.view_name)) is not None:
                 self._scan_cutoffs.add(scan.view_name, frozen.cutoffs)
@@ -341,7 +381,8 @@ class ViewRunner:
     def read_published(self, running: Mapping[str, "ViewRunner"], table: StoredTable | None) -> Iterator[pa.Table]:
         """Yield the rows that it has published in this partition. Its plan must satisfy `can_read_output`.
 
-        The nodes can only list their rows when they have no work left. So a copy finishes that, and what it changes is undone.
+        The nodes can only list their rows when they have no work left. So a copy of the runner finishes that work, and the changes
+        that this would publish are subtracted from the rows of the copy.
         """
 
         def read_scanned(number: int) -> Iterator[pa.Table]:
@@ -379,26 +420,18 @@ class ViewRunner:
     def process_updates(
         self, flow: Flow, updates: Sequence[TableUpdate], scanned: Mapping[str, RunnerOutput]
     ) -> RunnerOutput:
-        """Process a batch of a table. ``scanned`` has what the views that it reads have made of the same batch."""
+        """Process a batch of its table's topic, which the table has turned into ``updates``.
+
+        ``scanned`` has what the views that it reads have made of the same batch, by their names.
+        """
         outcome = RunnerOutput()
         for update in updates:
             records = update.records
             if update.changes is not None:
                 self._extend_lineage(records.checksum)
                 self.input.receive_rows(update.changes, update.store_changes)
-            if update.replaced is not None:
-                self.expiry.erase_frozen(None, update.replaced)
-                self.input.receive_replaced(update.replaced)
-            if update.erased is not None or update.before_expiry is not None:
-                self.input.pass_replacements(update.before_expiry or update.table)
             row = records.last_record
-            if update.erased is not None and records.erasure is not None:
-                removals = update.open_erased()
-                self.expiry.erase_frozen(records.erasure, removals)
-                if isinstance(records.erasure, DeletionMark):
-                    self.input.receive_deletion(removals, update.table, int(flow.records.timestamp[row]))
-                else:
-                    self.input.receive_erasure(records.erasure, removals, update.table)
+            self._receive_removals(update, int(flow.records.timestamp[row]))
             if update.before_expiry is not None:
                 self.expiry.freeze(update.before_expiry, records.horizon_ms, flow.report_progress)
                 self.input.horizons.add_mark(int(flow.records.offset[row]), records.horizon_ms)
@@ -410,10 +443,25 @@ class ViewRunner:
                 self._refresh_at(flow, row, cause, update.table, outcome)
         return outcome
 
+    def _receive_removals(self, update: TableUpdate, time_ms: int) -> None:
+        """Take the rows that an update has replaced, erased or deleted. ``time_ms`` is the broker time of its last record."""
+        if update.replaced is not None:
+            self.expiry.erase_frozen(None, update.replaced)
+            self.input.receive_replaced(update.replaced)
+        if update.erased is not None or update.before_expiry is not None:
+            self.input.pass_replacements(update.before_expiry or update.table)
+        if update.erased is not None and (mark := update.records.erasure) is not None:
+            removals = update.open_erased()
+            self.expiry.erase_frozen(mark, removals)
+            if isinstance(mark, DeletionMark):
+                self.input.receive_deletion(removals, update.table, time_ms)
+            else:
+                self.input.receive_erasure(mark, removals, update.table)
+
     def process_shuffled(
         self, flow: Flow, pieces: Sequence[Piece], scanned: Mapping[str, RunnerOutput]
     ) -> RunnerOutput:
-        """Like `process_updates`, for a batch of a shuffle topic in which some pieces are its own."""
+        """Like `process_updates`, for a batch of a shuffle topic. ``pieces`` are the parts of it that are for this runner."""
         causes = list_refreshes(flow, self.schedule, None if self.counts_all_records else pieces)
         messages = self._receiver.receive(pieces)
         outcome = RunnerOutput(shuffled_rows=[piece.row for piece in pieces], new_rows=list(messages))
@@ -430,7 +478,7 @@ class ViewRunner:
         return outcome
 
     def _receive_message(self, sender: Sender, message: Message, offset: int) -> bool:
-        """Return whether it is a barrier that makes a refresh due."""
+        """Pass a shuffled message to the input. Return whether it is a barrier that makes a refresh due."""
         if self._checksums is not None:
             self._checksums.check(sender, message)
         match message:
@@ -442,7 +490,7 @@ class ViewRunner:
                 return False
 
     def _receive_scanned(self, scanned: Mapping[str, RunnerOutput], row: int) -> bool:
-        """Take what the scanned views have published at a record. Return whether that makes a refresh due."""
+        """Take what the views that it reads have published at a record. Return whether that makes a refresh due."""
         is_triggered = False
         for number, scan in self.input.view_scans.items():
             if (refresh := scanned[scan.view_name].refreshes.get(row)) is None:
@@ -460,6 +508,7 @@ class ViewRunner:
         return is_triggered
 
     def _serialize_scanned(self, number: int, changes: pa.Table) -> pa.Buffer:
+        """Return the changes of another view as input for the scan with a number."""
         scan = self.input.view_scans[number]
         changes = self._scan_cutoffs.drop_frozen(scan, changes)
         return serialize_for_scan(scan, changes, self.dataflow.list_logical_partition_columns(number))
@@ -477,6 +526,7 @@ class ViewRunner:
     def _refresh_at(
         self, flow: Flow, row: int, cause: RefreshCause, table: StoredTable | None, outcome: RunnerOutput
     ) -> None:
+        """Refresh at the record in a row of the batch, and add the result to ``outcome``."""
         refresh = outcome.refreshes[row] = Refresh(int(flow.records.offset[row]), int(flow.records.timestamp[row]))
         alert_mark = None
         if cause is RefreshCause.MARK:
@@ -484,7 +534,7 @@ class ViewRunner:
             refresh.next_generation = read_switchover(flow.records, row, self.view.name)
         self._extend_lineage(sum_offsets(np.array([~refresh.offset], np.int64)))
         started = self._workspace.cpu_seconds
-        # The rows with which a view continues on a new log have the version of offset 0. So its changes wait for another mark.
+        # On a new log, offset 0 is the version of the rows that the view already has. So its changes must wait for another mark.
         if refresh.offset or not self.input.finished_epoch:
             self._compute(refresh, table, flow.report_progress, is_backlog=cause is RefreshCause.BACKLOG)
         self.statement_seconds = self._workspace.cpu_seconds - started
@@ -508,41 +558,57 @@ class ViewRunner:
     def _compute(
         self, refresh: Refresh, table: StoredTable | None, report_progress: Callable[[], None], *, is_backlog: bool
     ) -> None:
-        """Run the nodes on a portion of the current epoch, and decide what may be published."""
+        """Run the nodes on a portion of the current epoch, and fill ``refresh`` with what may be published."""
         rounds = [self._run_round(table, is_backlog=is_backlog)]
         while self._has_local_exchanges and self._receive_own_messages(rounds[-1], refresh.offset):
             report_progress()
             rounds.append(self._run_round(table, is_backlog=False))
-        is_due, open_channels, computed, barriers = rounds[-1]
-        last_changes = chain_results([one.computed for one in rounds])
+        last = rounds[-1]
+        has_whole_epoch = last.is_due and not last.open_channels
+        is_consistent = (has_whole_epoch or self.input.is_local) and not self.dataflow.is_dirty
+        changes = chain_results([one.computed for one in rounds])
+        should_wait = is_backlog and not last.is_due and self._expects_replacement(changes)
+        refresh.changes = self._choose_published(changes, is_ready=is_consistent and not should_wait)
+        if has_whole_epoch and is_consistent and not self._outbox:
+            self._finish_epoch(refresh)
+        self._advance_horizons(refresh, last.barriers)
+        self._pass_on_erasures(refresh)
+        refresh.failures = [_locate_failure(failure, table) for one in rounds for failure in one.computed.failures]
+        if not self._has_local_exchanges:
+            refresh.messages = self._list_messages(last.computed, last.barriers, refresh.horizons.get(self._place, 0))
 
-        # Rows are consistent once the nodes have processed all input of the epoch. Transient rows must wait until then.
-        is_aligned = is_due and not open_channels
-        is_consistent = (is_aligned or self.input.is_local) and not self.dataflow.is_dirty
-        should_defer = is_backlog and not is_due and self._expects_replacement(last_changes)
-        if is_consistent and not should_defer:
-            refresh.changes = self._outbox.release(last_changes)
-        elif self._holds_output:
-            self._outbox.hold(last_changes)
-        else:
-            refresh.changes = last_changes
+    def _choose_published(self, changes: pa.Table | None, *, is_ready: bool) -> pa.Table | None:
+        """Return the changes to publish now, and keep the others in the outbox.
 
-        if is_aligned and is_consistent and not self._outbox:
-            refresh.ends_purge = self.input.has_purged
-            refresh.finished_before = self.input.finish_epoch()
-            refresh.ended_epoch = 0 if self.input.is_local else self.input.finished_epoch
+        Until the nodes have processed a whole epoch, some views have rows that follow from no prefix of the input.
+        """
+        if is_ready:
+            return self._outbox.release(changes)
+        if self._holds_output:
+            self._outbox.hold(changes)
+            return None
+        return changes
+
+    def _finish_epoch(self, refresh: Refresh) -> None:
+        refresh.ends_purge = self.input.has_purged
+        refresh.finished_before = self.input.finish_epoch()
+        refresh.ended_epoch = 0 if self.input.is_local else self.input.finished_epoch
+
+    def _advance_horizons(self, refresh: Refresh, barriers: Mapping[int, int]) -> None:
+        """Note which events have expired. At the end of an epoch, the nodes drop the rows that only these could reach."""
         refresh.horizons = self.input.horizons.advance_to(max(barriers.values(), default=self.input.finished_epoch))
         if refresh.horizons and refresh.finished_before is not None:
             self.expiry.expire(refresh.horizons, time_of(self.input.finished_epoch), self._context.plan.views)
+
+    def _pass_on_erasures(self, refresh: Refresh) -> None:
+        """Tell its readers which rows have survived the pending erasures, once all earlier changes are published."""
         if self.dataflow.erasures.pending and not self._outbox:
             refresh.remaining_rows = self.dataflow.erasures.take_output()
             if refresh.finished_before is not None:
                 self.dataflow.erasures.end_epoch(time_of(self.input.finished_epoch))
-        refresh.failures = [_locate_failure(failure, table) for one in rounds for failure in one.computed.failures]
-        if not self._has_local_exchanges:
-            refresh.messages = self._list_messages(computed, barriers, refresh.horizons.get(self._place, 0))
 
     def _run_round(self, table: StoredTable | None, *, is_backlog: bool) -> _Round:
+        """Admit the next portion of the input, and run the nodes that have work."""
         is_due = self.input.admit_portion(is_backlog=is_backlog)
         open_channels = self.input.list_open_channels()
         computed = Refreshed()
@@ -557,7 +623,7 @@ class ViewRunner:
         return _Round(is_due, open_channels, computed, barriers)
 
     def _receive_own_messages(self, last_round: _Round, offset: int) -> bool:
-        """Take what a round sends, as if the record at an offset had it. Return whether that makes a further round due."""
+        """Receive what a round sends, as if it had come at an offset. Return whether a further round is due."""
         is_triggered = False
         for number, messages in self._list_messages(last_round.computed, last_round.barriers, 0).items():
             for _, message in messages:
@@ -566,7 +632,10 @@ class ViewRunner:
         return is_triggered
 
     def _find_frontiers(self) -> Frontiers:
-        """Return the frontiers of the last finished epoch. If that was given up, the nodes may not have reached its time."""
+        """Return the times before which no row can change any more, as of the last finished epoch.
+
+        If that epoch was given up, the clocks of the nodes may be earlier, and then count instead.
+        """
         clocks = [clock.time_ms for clock in self.list_clock_filters()]
         return Frontiers(self.view, self.expiry.horizons, min([time_of(self.input.finished_epoch), *clocks]))
 
@@ -581,7 +650,7 @@ class ViewRunner:
     def _list_messages(
         self, computed: Refreshed, barriers: Mapping[int, int], horizon_ms: int
     ) -> dict[int, list[tuple[int, Message]]]:
-        """Return `Refresh.messages`. ``barriers`` has the epochs that end after the changes, by exchange."""
+        """Return `Refresh.messages`. Each exchange sends its changes first, then its erasures, and last any barrier."""
         by_exchange: dict[int, list[tuple[int, Message]]] = {}
         for number in sorted({*computed.exchanged, *computed.remaining_rows, *computed.purged, *barriers}):
             partitions = self._context.partitions[self.view.shuffle_topic]
@@ -602,7 +671,7 @@ class ViewRunner:
     def _update_alerts(
         self, alerts: ViewAlerts, refresh: Refresh, mark: AlertMark | None
     ) -> Iterator[Mapping[str, Column]]:
-        """Yield the alerts that fire or resolve."""
+        """Pass the changes of a refresh to the alerts, and yield those that fire or resolve."""
 
         def update_through(offset: int) -> Iterator[Mapping[str, Column]]:
             if refresh.ends_purge:
@@ -622,6 +691,7 @@ class ViewRunner:
                 yield from update_through(mark.through)
 
     def _note_published(self, refresh: Refresh) -> None:
+        """Update the attributes that report its progress."""
         self.refreshes += 1
         if refresh.finished_before is not None:
             self.has_sorted = False
@@ -629,13 +699,13 @@ class ViewRunner:
             self.published_before = refresh.finished_before
         if not self.is_dirty:
             self.dirty_since_ms = None
-            if not self.input.view_scans:  # these may still pass on what follows from earlier records
+            if not self.input.view_scans:  # the views that it reads may still be dirty
                 self.published_before = refresh.offset + 1
 
     # --- checkpoints
 
     def state(self) -> State:
-        """Return the state. Its segments never change, so they are not copied."""
+        """Return the state for a checkpoint. Its files never change, so it only refers to them."""
         return {
             "part": np.array(StoredPosition(self.schedule.unrefreshed_bytes, self.lineage), np.int64),
             "recipients": np.frombuffer(",".join(self.recipients).encode(), np.uint8),
@@ -650,7 +720,7 @@ class ViewRunner:
         }
 
     def restore(self, arrays: Arrays) -> None:
-        """Take over what `state` has returned."""
+        """Continue with a state that `state` has returned."""
         if (
             "homes" in arrays
             and (logical_partitions := LogicalPartitions.from_array(arrays["homes"])) != self.logical_partitions

@@ -7,11 +7,12 @@ a shuffle topic for each view, and a copy of the table in each view. Version 2 d
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of, part_of, with_prefix
+from fluvial.stream_apps.plan.upgrade.released_plans import ReleasedPlan
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.dataflow.checkpoint import StoredLimits
 from fluvial.stream_apps.views.dataflow.dataflow import RefreshRequest
@@ -35,7 +36,7 @@ class _Input(EpochInput):
 
     def __init__(self, view: PlannedView, *arguments: Any) -> None:
         super().__init__(view, *arguments)
-        self.has_epochs = view.begins_with_epochs
+        self.has_epochs = cast(ReleasedPlan, view).begins_with_epochs
 
     def receive_mark(self, mark: EpochMark) -> None:
         self._queue_collected()

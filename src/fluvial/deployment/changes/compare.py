@@ -8,6 +8,7 @@ from fluvial.deployment.changes.deployed import Deployed
 from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
 from fluvial.stream_apps.plan.digests import DIGEST, SELECT_OF
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.upgrade.released_plans import loses_plans_to_retention
 from fluvial.stream_apps.plan.views.duckdb_version import describe_duckdb_change
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, describe_view
@@ -36,7 +37,7 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
 
 def _explain_other_plan(view: PlannedView, stored: Mapping[str, str]) -> str:
     """Return why the digest of a view differs although no part of its description does."""
-    if view.oldest_version > 1:
+    if loses_plans_to_retention(view):
         return "its deployed plan needs the events that the retention lets expire"
     if stored:
         return "its plan differs from the one that the workers have computed, as it can after an upgrade"

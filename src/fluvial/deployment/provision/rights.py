@@ -33,7 +33,7 @@ from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.plan.copy_names import copier_id, letter_topic, position_topic
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
-from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
+from fluvial.stream_apps.plan.views.shuffle_schemas import SHUFFLE_SUFFIX
 from fluvial.stream_apps.views.freshness.waits import name_wait_group
 
 Resource = Literal["topic", "group", "transactional-id"]

@@ -47,7 +47,7 @@ class RowComparison:
             if self._columns[name].name in rounded_names and _has_doubles(self._columns[name])
         ]
         self._key = [name for name in self._common if self._columns[name].name in view.key]
-        traits = view.original.nodes[-1].traits
+        traits = view.outline_nodes[-1].traits
         # Otherwise the versions of a row have the same identity, or a row has only one version.
         self._has_unknown_versions = traits.is_changing and not traits.is_unique_by(
             view.output_by_name[name] for name in self._identity or ()
@@ -230,7 +230,7 @@ def _choose_identity(view: PlannedView, edit: ViewEdit) -> tuple[str, ...] | Non
     common_names = deployed.sql_types.keys() & view.layout.sql_types.keys()
     if not common_names >= {*deployed.key, *filter(None, [deployed.time])}:
         return None
-    traits = view.original.nodes[-1].traits
+    traits = view.outline_nodes[-1].traits
     names = {output: name for name, output in view.output_by_name.items() if name in common_names}
     if traits.is_unique_by(names):
         return tuple(name for output, name in names.items() if output in traits.key)

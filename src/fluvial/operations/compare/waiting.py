@@ -31,7 +31,7 @@ class DeployedProgress:
         self._result_topics = [view.result_topic for view in views]
         self._tables = {table.topic: table for view in views for table in view.tables.values()}
         self._task_topics = {table.task_topic for table in catalog.tables.values()}
-        self._shuffle_topics = {catalog.shuffle_topic, *(view.original.shuffle_topic for view in views)}
+        self._shuffle_topics = {catalog.shuffle_topic, *(view.own_shuffle_topic for view in views)}
         # By view, topic and partition. If there are many views, each commit has only some of them.
         self._positions: dict[tuple[str, str, int], tuple[GroupPosition, ViewPosition]] = {}
 

@@ -255,10 +255,10 @@ def _is_by_id(view: PlannedView, topics_with_ids: Collection[str]) -> bool:
     """
     outputs = {column.name: output for column, output in zip(view.columns, view.outputs, strict=True)}
     # The last repartition of an alert only moves finished rows.
-    nodes = view.original.nodes[:-1] if view.declared.alert else view.original.nodes
+    nodes = view.outline_nodes[:-1] if view.declared.alert else view.outline_nodes
     return (
         bool(view.key)
-        and all(view.original.topics[node.traits.place] in topics_with_ids for node in nodes)
+        and all(view.topics[node.traits.place] in topics_with_ids for node in nodes)
         and nodes[-1].traits.partitioning == (outputs[view.key[0]],)
     )
 

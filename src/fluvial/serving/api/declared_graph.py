@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from fluvial.serving.api.graph_nodes import GraphInput, GraphNode, PlanStep
 from fluvial.stream_apps.declare.sql.definitions import SqlTable, View
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.costs import describe_node, estimate_costs, name_strategy
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -79,7 +80,7 @@ def _describe_view(view: PlannedView, result_topics: Mapping[str, str]) -> Graph
         inputs=[GraphInput(node=topic, is_repartitioned=SHUFFLE in view.topics) for topic in topics],
         topic=view.result_topic,
         # Which version is deployed can change while the page is open.
-        reads=list(dict.fromkeys([*view.topics.values(), *view.original.topics.values()])),
+        reads=list(dict.fromkeys([*view.topics.values(), *as_first_plan(view).topics.values()])),
         sql=view.declared.text,
         steps=[
             PlanStep(

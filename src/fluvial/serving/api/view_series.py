@@ -122,8 +122,7 @@ def _is_label(view: PlannedView, name: str) -> bool:
 
 
 def _has_row_per_key(view: PlannedView) -> bool:
-    original = view.original
-    key = {original.output_by_name[name] for name in view.layout.key}
-    traits = original.nodes[-1].traits
-    rank_limits = {node.rank_limit for node in original.nodes if isinstance(node, Recompute) and node.rank_limit}
+    key = {view.output_by_name[name] for name in view.layout.key}
+    traits = view.outline_nodes[-1].traits
+    rank_limits = {node.rank_limit for node in view.outline_nodes if isinstance(node, Recompute) and node.rank_limit}
     return bool(key) and (traits.is_unique_by(key) or (rank_limits == {1} and set(traits.key) == key))

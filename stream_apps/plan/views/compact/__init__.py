@@ -1,4 +1,4 @@
-"""The *compact plan* of a view keeps no row for each event, where the regular plan of version 6 would. It allows a retention.
+"""The *compact plan* of a view keeps no row for each event, where the usual plan would. It allows a retention.
 
 It summarizes events right after their scan, so its first stateful nodes have frozen states. That takes further steps, and saves
 nothing if a summary has few events, so a view only runs it if a retention needs it. Neither plan depends on the retention.
@@ -17,5 +17,4 @@ correlated      applies all this to the subqueries that are run for each outer r
 unused_items    lets such a subquery read only the columns that the view needs
 stored_times    lets the output of window functions expire with its bucket
 need            finds the regular plans that could be more compact
-choice          decides which plan a view runs
 """

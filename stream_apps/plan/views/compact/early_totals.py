@@ -8,7 +8,6 @@ from fluvial.stream_apps.plan.views.compact.event_paths import add_columns
 from fluvial.stream_apps.plan.views.compact.event_values import EventValues, NotCompactError
 from fluvial.stream_apps.plan.views.compact.wide_sums import is_plain_sum, is_wide, print_wide_sum
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import skip_maps
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.groups import compute_arguments, print_group_by, recompute_groups
 from fluvial.stream_apps.plan.views.mergeable import is_mergeable
 from fluvial.stream_apps.plan.views.nodes import DeltaJoin, Map, Node, columns_in
@@ -115,7 +114,7 @@ class EarlyTotals:
         key = tuple(groups.values())
         rows = add_columns(rows, {column: text for text, column in groups.items()})
         # Pruning cannot remove a group that only an unused aggregate needs.
-        if PlanFault.UNUSED_COLUMN in builder.faults and can_fail(builder, rows, set(key)):
+        if builder.avoids_unused_aggregates and can_fail(builder, rows, set(key)):
             raise NotCompactError
         formulas = {column: self._divide(parse_expression(call)) for call, column in self._columns.items()}
         calls = {signature(call): call for call in find(list(formulas.values()), is_aggregate)}

@@ -4,7 +4,7 @@ from fluvial.stream_apps.plan.views.compact.event_paths import has_events
 from fluvial.stream_apps.plan.views.compact.event_values import is_bucket
 from fluvial.stream_apps.plan.views.compact.stored_times import lacks_scope_time
 from fluvial.stream_apps.plan.views.compact.wide_sums import is_wide
-from fluvial.stream_apps.plan.views.nodes import SUMMARIZING_KINDS, ClockFilter, Join, Recompute, ViewScan, is_time
+from fluvial.stream_apps.plan.views.nodes import SUMMARIZING_KINDS, ClockFilter, Join, Recompute, is_time
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.rounded_clocks import moves_in_steps
 
@@ -40,11 +40,6 @@ def _may_compare_totals(node: Recompute) -> bool:
 
 def _may_ignore_matches(node: Recompute) -> bool:
     return isinstance(node, Join) and node.join_type in ("LEFT", "SEMI", "ANTI") and has_events(node.inputs[1])
-
-
-def scans_compact_plan(view: PlannedView) -> bool:
-    """Return whether a view scans another one that has a compact plan."""
-    return any(isinstance(node, ViewScan) and node.view.compact_nodes for node in view.nodes)
 
 
 def have_same_stores(first: PlannedView, second: PlannedView) -> bool:

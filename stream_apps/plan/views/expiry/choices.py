@@ -6,16 +6,14 @@ from textwrap import shorten
 from fluvial.base.formats.durations import format_duration
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.declare.sql.definitions import LocatedError, OnExpiry, View
-from fluvial.stream_apps.plan.views.compact.choice import find_need, find_suitable_plan
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.plan.views.expiry.event_times import list_freezable_sides
 from fluvial.stream_apps.plan.views.expiry.kept_events import list_kept_columns
 from fluvial.stream_apps.plan.views.expiry.lifetimes import SAMPLE_CLOCK_MS, Lifetimes
+from fluvial.stream_apps.plan.views.expiry.suitability import find_need, suits_retention
 from fluvial.stream_apps.plan.views.nodes import SUMMARIZING_KINDS, ClockFilter, Recompute, Total, is_time
-from fluvial.stream_apps.plan.views.planned import PlannedView
-
-# Plans the same view with another option.
-Replan = Callable[[OnExpiry | None], PlannedView]
+from fluvial.stream_apps.plan.views.planned import Approach, PlannedView
+from fluvial.stream_apps.plan.views.view_plans import ViewPlans
 
 _REASONS = {
     "join": "its join{by} can match them with rows that arrive or change later",
@@ -36,30 +34,36 @@ _MERGED = ("count", "sum(", "avg(", "min(", "max(")
 _SERIES_OFFER = "for a counter or a time-weighted value, read from increase(…) or hold(…), which need no option"
 
 
-def choose_plan(view: PlannedView, replan: Replan, list_readers: Callable[[], Sequence[str]]) -> PlannedView:
-    """Return the plan with which a view runs over tables with a retention.
+def choose_plan(plans: ViewPlans, list_readers: Callable[[], Sequence[str]]) -> PlannedView:
+    """Return the quickest plan with which a view can run over tables with a retention.
 
+    A view that is deployed with a plan that needs expired events counts as changed, so adding a retention can rebuild it.
     ``list_readers`` returns the names of the materialized views that read it.
 
     Raises:
         PipelineError: it needs expired events, and its option does not provide them.
     """
-    if (suitable := find_suitable_plan(view)) is not None:
+    if (suitable := _find_suitable_plan(plans)) is not None:
         return suitable
-    freezing = None if view.declared.on_expiry else find_suitable_plan(replan("freeze"))
+    view = plans.plan(Approach(reorders=False, is_compact=True))  # its nodes are closest to the user's words
+    freezing = None if view.declared.on_expiry else _find_suitable_plan(plans.with_option("freeze"))
     readers: Sequence[str] = ()
     # Nobody can tell a frozen row from an exact one after Cassandra has removed it. But other views read all rows.
-    if freezing is not None and _rows_expire_first(freezing) and not (readers := list_readers()):
+    if freezing is not None and do_rows_expire_first(freezing) and not (readers := list_readers()):
         return freezing
     offers = [] if freezing is None else [_offer_freeze(view.declared)]
-    if view.declared.on_expiry and find_suitable_plan(replan(None)) is not None:
+    if view.declared.on_expiry and _find_suitable_plan(plans.with_option(None)) is not None:
         offers.append("remove on_expiry: the view needs no option to stay exact")
     offers += _offer_other_queries(*_find_first_need(view))
-    raise _build_refusal(view, [*offers, _offer_keep(view.declared, replan("keep"))], readers)
+    raise _build_refusal(view, [*offers, _offer_keep(view.declared, plans.with_option("keep").plan())], readers)
+
+
+def _find_suitable_plan(plans: ViewPlans) -> PlannedView | None:
+    return next(filter(suits_retention, plans.list_candidates()), None)
 
 
 def _find_first_need(view: PlannedView) -> tuple[PlannedView, Recompute]:
-    return next((part, node) for part in reversed(view.compact.parts) if (node := find_need(part)))
+    return next((part, node) for part in reversed(view.parts) if (node := find_need(part)))
 
 
 def _offer_other_queries(view: PlannedView, need: Recompute) -> Iterator[str]:
@@ -100,7 +104,7 @@ def describe_unused_option(view: PlannedView) -> Iterator[str]:
         )
 
 
-def _rows_expire_first(view: PlannedView) -> bool:
+def do_rows_expire_first(view: PlannedView) -> bool:
     """Return whether the view's own retention removes each row before any of its events expires."""
     if not view.declared.retention_ms or view.time is None:
         return False

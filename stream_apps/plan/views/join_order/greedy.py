@@ -57,7 +57,7 @@ class _Subtree:
 
 def order_joins(builder: Builder, source: Relation, semi_joins: Sequence[SemiJoin] = ()) -> Relation:
     """Return the rows of a relation that pass some semi joins. If it ends with inner joins, these may get a better order."""
-    if not builder.is_optimizing or builder.is_compacting:
+    if not builder.is_reordering or builder.is_compacting:
         return _apply_last(builder, source, semi_joins)
     graph = build_graph(builder, source.node, set(source.columns))
     # Joins between events rely on the written order to store only the events of a short time.

@@ -16,6 +16,9 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes
 
 def share_subplans(builder: Builder, tree: Node) -> Node:
     """Return a plan in which repeated stateful nodes of an unpruned tree occur once."""
+    sources = [node.traits.place for node in list_nodes(tree) if not node.inputs]
+    if len(set(sources)) == len(sources):  # only a plan that reads something twice can repeat itself
+        return tree
     # Nodes have the same shape if they compute the same columns in the same order, whatever their names.
     shape_of: dict[Node, str] = {}
     for node in list_nodes(tree):

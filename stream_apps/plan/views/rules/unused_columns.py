@@ -8,11 +8,11 @@ from collections.abc import Set
 from dataclasses import replace
 
 from fluvial.stream_apps.plan.views.builder import Builder
-from fluvial.stream_apps.plan.views.faults import PlanFault
 from fluvial.stream_apps.plan.views.infallible import cannot_fail
 from fluvial.stream_apps.plan.views.nodes import Map, Node, Recompute, Total, columns_in
 from fluvial.stream_apps.plan.views.pruning import prune_columns
 from fluvial.stream_apps.plan.views.rules.folds import can_fold
+from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 from fluvial.stream_apps.plan.views.syntax import find, is_unnesting, parse_expression, print_expression
 from fluvial.stream_apps.plan.views.traversal import list_nodes, rewrite_nodes
 
@@ -26,7 +26,7 @@ def prune_unused(builder: Builder, root: Node, outputs: Set[str]) -> Node:
     def simplify(node: Node) -> Node:
         nonlocal has_changed
         simpler = _drop_unused(builder, node)
-        if simpler is None or not builder.corrects(PlanFault.UNUSED_COLUMN):
+        if simpler is None or not builder.handles(SpecialCase.UNUSED_COLUMN):
             return node
         has_changed = True
         return simpler
@@ -35,7 +35,7 @@ def prune_unused(builder: Builder, root: Node, outputs: Set[str]) -> Node:
         has_changed = False
         root = rewrite_nodes(prune_columns(root, outputs), simplify)
     if any(isinstance(node, Total) and _has_fallible_unused(builder, node) for node in list_nodes(root)):
-        builder.faults.add(PlanFault.UNUSED_COLUMN)  # `plan_aggregation` corrects it
+        builder.met_cases.add(SpecialCase.UNUSED_COLUMN)  # `plan_aggregation` handles it in the next translation
     return root
 
 

@@ -46,7 +46,7 @@ from fluvial.stream_apps.checkpoints.registration import require_same_storage
 from fluvial.stream_apps.checkpoints.table_lists import select_listed
 from fluvial.stream_apps.plan import applied
 from fluvial.stream_apps.plan.upgrade.conversion_record import decode_conversion
-from fluvial.stream_apps.plan.views.versions import NEWEST_VERSION
+from fluvial.stream_apps.plan.upgrade.released_plans import LAST_RELEASED_VERSION
 from fluvial.stream_apps.views.freshness.positions import decode_positions, decode_table_digest
 from fluvial.stream_apps.views.messages.bundles import route_bundles
 from fluvial.stream_apps.views.messages.shuffle import Sender, decode_message
@@ -214,7 +214,7 @@ def test_newer_client_buffer_is_refused(tmp_path):
 
 def test_page_has_the_newest_version_of_each_format():
     newest_versions = {name: stored_format.newest for name, stored_format in FORMATS.items()} | {
-        "view plan": NEWEST_VERSION,
+        "view plan": LAST_RELEASED_VERSION + 1,
         "client buffer": outbox.VERSION,
     }
     rows = re.findall(r"^\| ([\w ]+) \| (\d+) \|", PAGE.partition("## Commits")[0], re.MULTILINE)

@@ -21,6 +21,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.result_records import cells_to_records
 from fluvial.testing.memory import Deployment
 from support.dataflows import START, reference_database
+from support.released_plans import list_continued_digests
 
 LATEST = "SELECT device, max(t) AS seen FROM beats GROUP BY device"
 ONE_DAY = "time = 'SEEN', retention = '1 day'"
@@ -62,8 +63,8 @@ def test_invalid_options_are_refused(options, problem, hint):
 def test_retention_changes_the_view_but_not_its_reader():
     unlimited, former_reader = Catalog([declare("time = 'seen'")]).views
     limited, reader = Catalog([declare(ONE_DAY)]).views
-    assert limited.digests.isdisjoint(unlimited.digests)
-    assert reader.digests == former_reader.digests
+    assert list_continued_digests(limited).isdisjoint(list_continued_digests(unlimited))
+    assert list_continued_digests(reader) == list_continued_digests(former_reader)
     assert "retention" not in unlimited.layout.comment
     assert ViewLayout.from_comment(limited.layout.comment) == limited.layout
     assert "for 1 d after their seen" in "\n".join(format_view(describe_view(limited, WorkerSettings())))

@@ -16,10 +16,10 @@ from fluvial.base.results.rows import cells_to_fields, fields_to_cells, restore_
 from fluvial.base.results.values import read_values
 from fluvial.operations.audit.views.reference import ViewReference, list_rows
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
-from fluvial.stream_apps.plan.views.planner import plan_view
 from fluvial.stream_apps.views.dataflow.dataflow import name_results
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
-from support.dataflows import TABLES, Partitions, random_records, reference_database
+from support.dataflows import TABLES, Partitions, plan_declared, random_records, reference_database
+from support.released_plans import in_version
 from support.view_values import VALUES
 
 ORDERED_TYPES = list(filter(can_be_ordered, VALUES))
@@ -109,7 +109,7 @@ def test_a_row_that_moves_to_another_own_bucket_is_another_row_for_readers():
 
 def plan(options, select):
     [view] = Declaration.from_sql(f"CREATE MATERIALIZED VIEW v WITH ({options}) AS {select}").views
-    return plan_view(view, list(TABLES.values()), [], "fluvial.v")
+    return plan_declared(view)
 
 
 def write_table(view, orders):
@@ -145,7 +145,7 @@ def test_times_within_a_millisecond_are_in_order(options, is_descending):
     rows = pa.table({ID: ids, SIGN: [1] * len(ids), "meter": ["a"] * len(ids), "placed": times, "orders": ids})
 
     def publish(version):
-        records, _ = changes_to_records(ViewChanges(view.in_version(version), rows, 0, 0, 0))
+        records, _ = changes_to_records(ViewChanges(in_version(view, version), rows, 0, 0, 0))
         return fields_to_cells(view.layout, records.columns)
 
     cells = sort_cells(view.layout, publish(6))
@@ -158,7 +158,7 @@ def test_a_stateless_view_of_0_4_keeps_its_ids():
     view = plan("key = 'meter', order = 't DESC'", "SELECT meter, t FROM readings")
 
     assert view.has_microsecond_ids
-    assert not view.as_deployed([view.in_version(5).digest]).has_microsecond_ids
+    assert not view.as_deployed([in_version(view, 5).digest]).has_microsecond_ids
 
 
 def test_a_time_that_changes_within_its_millisecond_leaves_one_row():

@@ -17,7 +17,7 @@ from fluvial.serving.api.access import series_by_id
 from fluvial.stream_apps.checkpoints import chunked_dict
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
-from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC
+from fluvial.stream_apps.plan.views.shuffle_schemas import SHARED_SHUFFLE_TOPIC
 from fluvial.stream_apps.views.messages.marks import AlertMark, ErasureMark
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.stream_apps.worker.operators.protocol import EncodedRecords

@@ -28,6 +28,7 @@ from support.dataflows import (
     rows_by_sql,
     use_tiny_thresholds,
 )
+from support.released_plans import in_version
 
 pytestmark = pytest.mark.slow
 APPLICATION = Path(__file__).parents[3] / "bench" / "buildings.sql"
@@ -142,7 +143,7 @@ def test_backfill_of_totals_reads_ahead_in_a_second_thread():
     view = plan("SELECT site, sum(power) AS total FROM readings GROUP BY ALL")
     records = random_records(random.Random(1), count=200)
     refreshes = Counter()
-    for version in (view.in_version(4), view):
+    for version in (in_version(view, 4), view):
         partitions = Partitions(version)
         for first in range(0, 240, 30):
             partitions.send("readings", records["readings"][first : first + 30])
@@ -153,7 +154,7 @@ def test_backfill_of_totals_reads_ahead_in_a_second_thread():
                 partitions.restart()
                 refreshes[version] += 1
         assert_same_rows(partitions.rows.values(), rows_by_sql(view, records))
-    assert refreshes[view] < refreshes[view.in_version(4)]
+    assert refreshes[view] < refreshes[in_version(view, 4)]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.transport.messages import PlainRecord, columns_of
-from fluvial.stream_apps.plan.views.planned import BUNDLE_SCHEMA
+from fluvial.stream_apps.plan.views.shuffle_schemas import BUNDLE_SCHEMA
 from fluvial.stream_apps.views.messages import shuffle
 from fluvial.stream_apps.views.messages.bundles import BundledRecords, route_bundles
 from fluvial.stream_apps.views.messages.shuffle import Barrier, Changes, Purge, Receiver, Sending

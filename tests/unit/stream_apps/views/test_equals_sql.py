@@ -1,22 +1,26 @@
 """Each statement in cases/*.sql gives DuckDB's rows. Its comment names the nodes with a state that it is planned as.
 
-Deployments store the digest of a plan, so digests.txt pins that of each version: another one costs users a rebuild. Running
-this file adds the digests of new statements and versions.
+Deployments store the digest of a plan, and another one costs users a rebuild. So digests.txt pins the plans of all released
+versions, and never changes. present_digests.txt pins the outline and the present plan. Running this file writes that again.
 """
 
+from dataclasses import replace
 from pathlib import Path
 from zlib import crc32
 
 import pytest
 
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
 from fluvial.stream_apps.plan.views.expiry.lifetimes import SAMPLE_CLOCK_MS
 from fluvial.stream_apps.plan.views.expiry.links import list_links
 from fluvial.stream_apps.plan.views.nodes import Exchange, Recompute
+from support.released_plans import in_version, list_versions
 from support.view_runs import check_views, naming, plan_catalog, split_groups
 
-DIGESTS = Path(__file__).parent / "cases" / "digests.txt"
+RELEASED_DIGESTS = Path(__file__).parent / "cases" / "digests.txt"
+PRESENT_DIGESTS = RELEASED_DIGESTS.with_name("present_digests.txt")
 # The query and its comment, by file and line: joins_3.
 CASES = {
     f"{path.stem}_{number}": line.split("; --")
@@ -31,12 +35,17 @@ def identify(select):
     return f"{crc32(select.encode()):08x}"
 
 
-def read_digests():
-    return {statement: digests for statement, *digests in map(str.split, DIGESTS.read_text().splitlines())}
+def read_digests(path):
+    return {statement: digests for statement, *digests in map(str.split, path.read_text().splitlines())}
 
 
 def list_digests(view):
-    return [version.digest for version in view.versions]
+    return [as_first_plan(view).digest, view.digest]
+
+
+def has_improved_plan(view):
+    """Return whether versions 2 to 4 gave a view other steps than version 1."""
+    return replace(in_version(view, 4), version=1).digest != as_first_plan(view).digest
 
 
 def allows_retention(step):
@@ -45,7 +54,7 @@ def allows_retention(step):
 
 def check_rebuild_keeps_history(view):
     """The frozen states of version 5 must give the newest plan all rows that they give their own."""
-    deployed = view.in_version(5)
+    deployed = in_version(view, 5)
     frozen = {step.digest: None for step in list_first_stateful_nodes(deployed) if allows_retention(step)}
     horizons = {"readings": SAMPLE_CLOCK_MS}
     before, after = (
@@ -61,15 +70,18 @@ def test_views_equal_sql(names):
     scanned = next((name for name in reversed(names) if CASES[name][1].strip()), names[0])
     catalog = plan_catalog(selects | {"reader": f"SELECT count(*) AS c FROM {scanned}"})
     *views, _ = catalog.views
-    check_views(catalog, seed=names[0], originals=[view for view in views if view.has_improved_plan])
-    digests = read_digests()
+    check_views(catalog, seed=names[0], originals=list(filter(has_improved_plan, views)))
+    released_digests = read_digests(RELEASED_DIGESTS)
+    present_digests = read_digests(PRESENT_DIGESTS)
     for view in views:
         select, expected_nodes = CASES[view.name]
         kinds = [getattr(node, "kind", "exchange") for node in view.nodes if isinstance(node, Exchange | Recompute)]
         with naming(view):
-            assert view.topics.keys() == view.original.topics.keys()
+            assert view.topics.keys() == view.outline.topics.keys()
             assert [kind.split()[0] for kind in kinds] == expected_nodes.split(), kinds
-            assert list_digests(view) == digests[identify(select)]
+            assert list_digests(view) == present_digests[identify(select)]
+            if identify(select) in released_digests:
+                assert [plan.digest for plan in list_versions(view)] == released_digests[identify(select)]
             check_rebuild_keeps_history(view)
 
 
@@ -80,10 +92,11 @@ def test_collation_of_another_view_applies():
 
 
 if __name__ == "__main__":
-    digests = read_digests()
-    for name, (select, _) in CASES.items():
-        pinned = digests.setdefault(identify(select), [])
-        current = list_digests(*plan_catalog({name: select}).views)
-        assert current[: len(pinned)] == pinned, name
-        pinned[:] = current
-    DIGESTS.write_text("".join(f"{statement} {' '.join(pinned)}\n" for statement, pinned in digests.items()))
+    pinned = read_digests(PRESENT_DIGESTS)
+    current = {
+        identify(select): list_digests(*plan_catalog({name: select}).views) for name, (select, _) in CASES.items()
+    }
+    assert all(current[statement][0] == pinned[statement][0] for statement in current.keys() & pinned), (
+        "an outline has changed"
+    )
+    PRESENT_DIGESTS.write_text("".join(f"{statement} {' '.join(digests)}\n" for statement, digests in current.items()))

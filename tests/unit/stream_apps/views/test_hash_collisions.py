@@ -11,6 +11,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import _NULL_HASH, hash_rows
 from support.dataflows import START, Partitions, assert_same_rows, reference_database, rows_by_sql
+from support.released_plans import in_version
 
 pytestmark = pytest.mark.slow
 # Found by sorting the hashes of a million values of a.
@@ -51,7 +52,7 @@ def test_view_tells_colliding_keys_apart(case, keys, monkeypatch):
     [view] = Catalog([Declaration.from_sql(f"{TABLES} CREATE MATERIALIZED VIEW v AS {VIEWS[case]}")]).views
     # In the order of the column a, only the keys with a null still collide.
     has_leading_column = any(access.leading for node in view.nodes for access in getattr(node, "accesses", ()))
-    partitions = Partitions(view.in_version(4) if keys is PAIRS and has_leading_column else view)
+    partitions = Partitions(in_version(view, 4) if keys is PAIRS and has_leading_column else view)
     sent = []
 
     def check(records):

@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import pytest
 
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.nodes import Recompute
 from fluvial.stream_apps.plan.views.rereads import describe_rereads
 from fluvial.stream_apps.views.nodes.running import RunningWindowRunner
@@ -117,7 +118,7 @@ def test_ties_go_to_the_same_rows_as_in_the_first_plan():
         "SELECT meter, arg_max(power, n), arg_min(power, n), first(power ORDER BY n) FROM readings GROUP BY ALL"
     )
     records = {"readings": make_readings(range(72))}
-    assert_same_rows(run_view(view, records).rows.values(), run_view(view.original, records).rows.values())
+    assert_same_rows(run_view(view, records).rows.values(), run_view(as_first_plan(view), records).rows.values())
 
 
 @pytest.mark.slow

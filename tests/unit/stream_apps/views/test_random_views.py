@@ -64,7 +64,7 @@ def test_random_incremental_views_equal_sql(seeds, monkeypatch):
     if seeds[0] % 2:
         use_tiny_thresholds(monkeypatch)
     for view in check_seeds(seeds, IncrementalGrammar, depths=(1, 1, 2, 2, 3)):
-        assert view.topics.keys() == view.original.topics.keys(), view.name
+        assert view.topics.keys() == view.outline.topics.keys(), view.name
 
 
 @pytest.mark.parametrize("seeds", split_by_parity(100, default=8))

@@ -8,6 +8,7 @@ import pytest
 
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.declare.alerts import ROW_HEADER
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views import nodes
 from fluvial.stream_apps.views.deployment.table_starter import TableStarter
 from fluvial.stream_apps.worker.first_offsets import TableLogs
@@ -75,7 +76,7 @@ THRESHOLDS = {
 
 def open_worker(recording):
     # Release 0.3 had only the first plan.
-    digests = recording.get("digests") or {"v": deploy(recording["sql"]).catalog.views[-1].original.digest}
+    digests = recording.get("digests") or {"v": as_first_plan(deploy(recording["sql"]).catalog.views[-1]).digest}
     worker = ViewWorker(recording["sql"], recording["schemas"], tuple(digests.items()))
     assert worker.view.digest == digests["v"]
     return worker

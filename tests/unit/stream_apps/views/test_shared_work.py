@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.shuffle_schemas import SHARED_SHUFFLE_TOPIC
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.worker.operators.protocol import EncodedRecords

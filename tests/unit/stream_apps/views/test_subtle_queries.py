@@ -8,6 +8,7 @@ from fluvial.deployment.changes.views.plan_versions import advise_rebuild
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing import run
 from fluvial.testing.memory import Deployment, MemoryWorker
+from support.released_plans import in_version
 
 pytestmark = pytest.mark.slow
 
@@ -77,7 +78,7 @@ def test_deployed_view_keeps_sorting_items_until_it_is_rebuilt(caplog):
     sorting = Catalog(
         [declare(TRIPS, ["SELECT id, list(stop ORDER BY stop) AS stops FROM visits GROUP BY id", "FROM v0"])]
     )
-    digests = {view.name: view.in_version(5).digest for view in sorting.views}
+    digests = {view.name: in_version(view, 5).digest for view in sorting.views}
     deployed = catalog.with_versions(digests)
     assert {view.name: view.digest for view in deployed.views} == digests
     assert "fluvial_order" not in deployed.select_views("v0")[0].declared.select  # the audit runs this text

@@ -13,6 +13,7 @@ from fluvial.stream_apps.views.nodes import recomputing
 from fluvial.stream_apps.views.storage import portions
 from fluvial.testing import run
 from support.dataflows import plan, reference_database
+from support.released_plans import in_version, list_versions
 
 pytestmark = pytest.mark.slow
 TABLES = """
@@ -195,7 +196,7 @@ def test_limit_of_several_rows_gets_an_order(select):
 def test_only_an_earlier_plan_with_state_gets_the_advice_to_rebuild(caplog):
     with caplog.at_level(logging.INFO):
         for view in (plan("SELECT t, id FROM readings LEFT JOIN orders USING (meter)"), plan("FROM readings")):
-            for version in view.versions[-2:]:
+            for version in (in_version(view, 5), view):
                 advise_rebuild(view, version.digest)
     assert caplog.messages == ["view v keeps its earlier plan; `fluvial apply --rebuild v` gives it a better one"]
 
@@ -205,7 +206,7 @@ def test_only_a_deployed_plan_with_a_fault_gets_a_warning(caplog):
     for view, warnings in ((plan("FROM means", means=means), 3), (plan(means.replace("avg", "sum")), 0)):
         caplog.clear()
         with caplog.at_level(logging.WARNING):
-            for version in view.versions:
+            for version in (view, *list_versions(view)):
                 advise_rebuild(view, version.digest)
         assert ["another cent; run `fluvial apply --rebuild v`" in line for line in caplog.messages] == [
             True

@@ -1,7 +1,7 @@
-"""Lets a view continue with the version of the planner that has begun it.
+"""Lets a view continue with the plan with which it has begun, even if a new view would get another one.
 
-A rebuild records the digest of its plan. For other views, the first worker records the version that their checkpoints show. So
-a partition that has lost its checkpoint computes the same rows again.
+A rebuild records the digest of its plan. For other views, the first worker records the digest that their checkpoints show. So a
+partition that has lost its checkpoint computes the same rows again.
 """
 
 import logging
@@ -13,14 +13,12 @@ from fluvial.base.transport.deployment import DeploymentRecord, deployment_topic
 from fluvial.deployment.changes.deployed import Deployed, read_deployed
 from fluvial.settings.services import Settings
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.faults import MINOR_FAULTS
+from fluvial.stream_apps.plan.upgrade.released_plans import describe_faults, is_worth_sharing
 from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.view_scans import digest_steps
 from fluvial.stream_apps.views.deployment.deployed_plans import read_recorded_digests, record_digests
 
 log = logging.getLogger(__name__)
-
-# Earlier versions may have faults, or are much slower in a backlog.
-_OLDEST_VERSION_FOR_SHARING = 5
 
 
 def settle_versions(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Catalog:
@@ -43,11 +41,11 @@ def settle_versions(settings: Settings, catalog: Catalog, deployment: Deployment
 
 
 def choose_sharing_version(view: PlannedView, digests: Collection[str]) -> PlannedView:
-    """Return the newest version of a view among those that scan the most of the plans with some digests."""
-    versions = [
-        one for one in view.versions if one.version >= _OLDEST_VERSION_FOR_SHARING and one.topics == view.topics
-    ]
-    return max(reversed(versions), key=partial(count_shared_parts, digests), default=view)
+    """Return the plan of a view that scans the most of the running plans with some digests. In a tie, it keeps its plan."""
+    if all(any(part.matches(digest) for part in view.parts) for digest in digests):
+        return view
+    plans = [plan for plan in view.released_plans if is_worth_sharing(plan) and plan.topics == view.topics]
+    return max([view, *plans], key=partial(count_shared_parts, digests))
 
 
 def count_shared_parts(digests: Collection[str], view: PlannedView) -> int:
@@ -56,31 +54,21 @@ def count_shared_parts(digests: Collection[str], view: PlannedView) -> int:
 
 
 def advise_rebuild(view: PlannedView, deployed_digest: str) -> None:
-    """Log what a view would gain from the newest plan, if it has an earlier one."""
+    """Log what a view would gain from the present plan, if it is deployed with another one."""
     name = view.name
     deployed = view.as_deployed([deployed_digest])
-    if warning := _describe_faults(view, deployed):
+    if warning := describe_faults(view, deployed):
         log.warning("%s", warning)
-    elif deployed is not view and not deployed.variant and (view.has_improved_plan or view.sorts_backlogs):
+    elif deployed is not view and not deployed.variant and digest_steps(deployed) != digest_steps(view):
         names = ",".join(part.name for part in view.parts)  # alone, it would follow the views that it reads
         log.info("view %s keeps its earlier plan; `fluvial apply --rebuild %s` gives it a better one", name, names)
 
 
 def list_fault_notes(views: Iterable[PlannedView], deployed: Deployed) -> list[str]:
     """Return a note for each view whose checkpoints have a plan that can give wrong rows."""
-    return [note for view in views if (note := _describe_faults(view, _find_version(view, deployed)))]
-
-
-def _describe_faults(view: PlannedView, deployed: PlannedView) -> str | None:
-    if view.has_former_text and not deployed.has_former_text:
-        remedy = f"to keep their order, run `fluvial apply --rebuild {view.name}`"
-        return f"View {view.name} sorts the items that it takes out of a list and collects again; {remedy}."
-    problems = ", and ".join(sorted(fault.value for fault in view.faults - MINOR_FAULTS))
-    if not problems or deployed.version >= view.in_version(4).version:
-        return None
-    return f"View {view.name} may have wrong rows: its plan {problems}; run `fluvial apply --rebuild {view.name}`."
+    return [note for view in views if (note := describe_faults(view, _find_version(view, deployed)))]
 
 
 def _find_version(view: PlannedView, deployed: Deployed) -> PlannedView:
-    """Return the version of a view that its checkpoints have; the newest if there are none."""
+    """Return a view with the plan that its checkpoints have, or with the present one if there are none."""
     return view.as_deployed({state.fingerprint for state in deployed.current(view.name)})

@@ -14,7 +14,8 @@ from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
-from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.shuffle_schemas import SHARED_SHUFFLE_TOPIC
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 # Only a view with a fork of its own has the first of these arrays. In a table's topic, the others are a private copy.
@@ -87,7 +88,7 @@ def find_abandoned_topics(catalog: Catalog, deployed: Deployed, changed: Collect
         name for name in changed if name.startswith(TABLE_PREFIX) or SELECT_OF + name in deployed.description(name)
     ]
     topics = {state.topic for name in names for state in deployed.stored(name)}
-    topics -= {view.original.shuffle_topic for view in catalog.views}  # `delete_own_shuffles` waits for their rebuilds
+    topics -= {view.own_shuffle_topic for view in catalog.views}  # `delete_own_shuffles` waits for their rebuilds
     read_topics = set(catalog.plans())
     shuffle_topic = catalog.shuffle_topic
     if not any(_uses_shared_shuffle(view, deployed, changed) for view in catalog.views):

@@ -49,7 +49,7 @@ from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.stream_apps.plan.applied import describe_declarations, read_applied
 from fluvial.stream_apps.plan.copy_names import letter_topic
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
+from fluvial.stream_apps.plan.views.shuffle_schemas import SHUFFLE_SUFFIX
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, decode_positions
 from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX

@@ -120,7 +120,7 @@ class _Sequence:
         plan = self._plan
         names = [view.name for view in paused.views]
         rewritten_topics = [
-            view.shuffle_topic for view in paused.views if view.original.shuffle_topic in view.topics.values()
+            view.shuffle_topic for view in paused.views if view.own_shuffle_topic in view.topics.values()
         ]
         suspensions, deletions, fillings = self._list_copy_steps()
         yield starting.PauseServices()

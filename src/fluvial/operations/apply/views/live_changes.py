@@ -24,5 +24,5 @@ def list_live_former_views(plan: ChangePlan, catalog: Catalog) -> tuple[str, ...
     return tuple(
         view.name
         for view in held_views
-        if view.original.shuffle_topic not in (*view.topics.values(), *plan.alterations.lost_topics)
+        if view.own_shuffle_topic not in (*view.topics.values(), *plan.alterations.lost_topics)
     )

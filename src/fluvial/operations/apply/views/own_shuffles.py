@@ -18,9 +18,9 @@ def delete_own_shuffles(settings: Settings, catalog: Catalog, deployment: Deploy
     # A rebuild may have an earlier plan than the newest.
     deployed_views = [view.as_deployed([digests[view.name]]) for view in catalog.newest.views if view.name in digests]
     topics = [
-        view.original.shuffle_topic
+        view.own_shuffle_topic
         for view in deployed_views
-        if view.matches(digests[view.name]) and view.original.shuffle_topic not in view.topics.values()
+        if view.matches(digests[view.name]) and view.own_shuffle_topic not in view.topics.values()
     ]
     if topics:
         delete_checkpoints(settings, topics)

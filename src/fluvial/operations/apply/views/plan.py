@@ -52,6 +52,7 @@ from fluvial.operations.apply.views.plan_choice import choose_plan
 from fluvial.operations.apply.views.row_identity import overwrites_rows
 from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.plan.digests import SELECT_OF
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import HAS_IDS_BY_KEY, TABLE_PREFIX
 from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
@@ -601,7 +602,7 @@ class ViewPlanner:
         """Return what its table lacks now, and so until the end of the rebuild."""
         # The former declaration may have used another shuffle topic, or none.
         has_shuffled = self.view.name in self._deployed.shuffle_starts
-        former = self.view if has_shuffled else self.view.original
+        former = self.view if has_shuffled else as_first_plan(self.view)
         incomplete_views = find_incomplete_views(self._sources.settings, [former], self._deployed.manifests)
         return [AcceptedLoss("former", "", lack) for view in incomplete_views for lack in view.lacks]
 

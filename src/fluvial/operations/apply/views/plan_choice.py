@@ -8,7 +8,8 @@ from fluvial.deployment.provision.alterations import TableChange
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.view_history import ViewHistories
-from fluvial.stream_apps.plan.views.compact.choice import suits_retention
+from fluvial.stream_apps.plan.upgrade.released_plans import is_worth_sharing
+from fluvial.stream_apps.plan.views.expiry.suitability import suits_retention
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
@@ -37,11 +38,19 @@ def choose_plan(
             costs = sum(map(bool, needs)), len(needs)
         return *costs, -count_shared_parts(digests, plan)
 
+    def keeps_history(plan: PlannedView) -> bool:
+        return any(events.list_continued_nodes(plan) for events in expired)
+
     plans = [view, *filter(suits_retention, [choose_sharing_version(view, digests)])]
-    plans += [plan for plan in view.variant_plans if suits_retention(plan) and (table is not None or plan.parts[:-1])]
-    earlier = list(reversed(view.deployable_plans[:-1]))
-    if table is None:  # other views may have the frozen states of the version before
-        earlier = [view.in_version(7)] if view.version >= 8 else []
-    plans += [plan for plan in earlier if any(events.list_continued_nodes(plan) for events in expired)]
-    # A variant does more work, so it must lose less than the compact plan too.
-    return min(plans, key=lambda plan: (rank(plan), plan is not view and plan is not view.compact))
+    best = min(plans, key=rank)
+    if rank(best)[:2] == (0, 0) and count_shared_parts(digests, best) >= len(digests):
+        return best  # no other plan can be better, and each would have to be made first
+    # A variant does more work, so it must lose less than the other present plans.
+    plans += filter(keeps_history, view.candidate_plans)
+    variants = (*view.variant_plans, *filter(suits_retention, view.released_variant_plans))
+    plans += [plan for plan in variants if table is not None or plan.parts[:-1]]
+    # A new view has no deployed plan, but other views may have frozen states that fit a released plan of it.
+    plans += [
+        plan for plan in view.released_plans if keeps_history(plan) and (table is not None or is_worth_sharing(plan))
+    ]
+    return min(plans, key=rank)

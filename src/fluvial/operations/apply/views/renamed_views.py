@@ -12,7 +12,7 @@ from fluvial.deployment.changes.views.edits.declarations import rename_columns
 from fluvial.operations.apply.views.edits.view_columns import rename_layout
 from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.views.nodes import Fold, Node, Scan, ViewScan
-from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.planned import OtherPlans, PlannedView
 
 # By the name of a table or view, the former names of its renamed columns, by their new ones.
 FormerNames = Mapping[str, Mapping[str, str]]
@@ -29,8 +29,7 @@ class Renames:
         """Return the plan of a view that had some digests before the renames; None if none has, or they don't concern it."""
         if not any(map(self.of_tables.get, view.tables)) and not any(self.of_views.get(one.name) for one in view.parts):
             return None
-        versions = (*reversed(view.deployable_plans), *view.variant_plans)
-        return next((version for version in versions if all(map(self.undo(version).matches, digests))), None)
+        return next((plan for plan in view.list_deployable_plans() if all(map(self.undo(plan).matches, digests))), None)
 
     def undo(self, view: PlannedView) -> PlannedView:
         """Return one plan of a view with the former names."""
@@ -60,7 +59,6 @@ class _PlanRenaming:
     def _build_view(self, view: PlannedView) -> PlannedView:
         names = self._renames.of_views.get(view.name, {})
         of_tables = {table: self._renames.of_tables.get(table, {}) for table in view.tables}
-        earlier_plans = view.earlier_plans.items()
         return replace(
             view,
             declared=_rename_alert(view.declared, names),
@@ -70,11 +68,10 @@ class _PlanRenaming:
             key=tuple(names.get(name, name) for name in view.key),
             time=view.time and names.get(view.time, view.time),
             declared_layout=view.declared_layout and rename_layout(view.declared_layout, names),
-            former_layout=view.former_layout and rename_layout(view.former_layout, names),
+            layout_without_option=view.layout_without_option and rename_layout(view.layout_without_option, names),
             nodes=tuple(map(self._rename_node, view.nodes)),
-            earlier_plans={version: tuple(map(self._rename_node, nodes)) for version, nodes in earlier_plans},
-            compact_nodes=(),
-            plan_variants=tuple,
+            outline_nodes=tuple(map(self._rename_node, view.outline_nodes)),
+            other_plans=OtherPlans(),
         )
 
     def _rename_node(self, node: Node) -> Node:

@@ -24,8 +24,8 @@ from fluvial.stream_apps.plan.views.clock import CLOCK_FUNCTIONS
 from fluvial.stream_apps.plan.views.function_calls import define_functions
 from fluvial.stream_apps.plan.views.memory_meter import MAX_RESULT_BYTES, StatementLimits, enforce_limits
 from fluvial.stream_apps.plan.views.metering import meter_query
-from fluvial.stream_apps.plan.views.planner import find_upstream
 from fluvial.stream_apps.plan.views.table_schemas import hidden_columns
+from fluvial.stream_apps.plan.views.translation import find_upstream
 from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, REPLACES, RESETS_VERSION, RETRY_ID, UNSTATED
 
 Row = Sequence[Any]

@@ -7,6 +7,7 @@ from fluvial.base.results.layout import PARTITION
 from fluvial.base.transport.messages import columns_of
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.errors import MoveError
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from support.moving import Resizable
 from support.view_recordings import (
@@ -28,7 +29,7 @@ class RecordedCluster(Resizable):
     """Continues a moment of a recording. It has the text of each row of view v, as recordings do."""
 
     def __init__(self, recording, moment):
-        digests = recording.get("digests") or {"v": deploy(recording["sql"]).catalog.views[-1].original.digest}
+        digests = recording.get("digests") or {"v": as_first_plan(deploy(recording["sql"]).catalog.views[-1]).digest}
         worker = ViewWorker(recording["sql"], recording["schemas"], tuple(digests.items()))
         super().__init__(worker.deployment.catalog, PARTITIONS)
         self.now_ms += 1_000_000

@@ -29,6 +29,7 @@ from support.dataflows import ORDERS, READINGS, START, random_records, use_tiny_
 from support.expiring import MINUTE_MS, RETENTION_MS, START_MS
 from support.moving import Resizable
 from support.random_views import CorrelatedGrammar, GlobalValueGrammar, Grammar, IncrementalGrammar, JoinGrammar
+from support.released_plans import in_version
 
 BENCH = Path(__file__).parents[4] / "bench"
 UP = (1, 4, 2, 3)
@@ -149,7 +150,7 @@ def test_random_views_equal_sql(grammar_class, version):
         select = grammar.draw_query(1 + seed % 2)
         selects |= grammar.earlier | {f"seed_{seed}": select}
     catalog = plan_views(selects)
-    catalog = catalog.with_versions({view.name: view.in_version(version).digest for view in catalog.views})
+    catalog = catalog.with_versions({view.name: in_version(view, version).digest for view in catalog.views})
     assert run_resizes(catalog, DOWN, seed=version).changed_rows
 
 
@@ -157,7 +158,7 @@ def test_random_views_equal_sql(grammar_class, version):
 @pytest.mark.parametrize("version", [1, 6])
 def test_table_without_a_key_has_only_partial_results(version):
     catalog = plan_views({"hours": HOURS, "spread": REMAINDERS["spread"]}, replace(EXPIRING, key=None, identity=()))
-    catalog = catalog.with_versions({view.name: view.in_version(version).digest for view in catalog.views})
+    catalog = catalog.with_versions({view.name: in_version(view, version).digest for view in catalog.views})
     assert all(run_resizes(catalog, (3, 2), seed=2).rows.values())
 
 

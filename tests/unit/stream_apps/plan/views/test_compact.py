@@ -8,6 +8,7 @@ from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing import run
+from support.released_plans import list_continued_digests, list_versions
 from support.view_runs import check_views, plan_catalog
 
 JOINS = [
@@ -58,7 +59,7 @@ def draw_select(rng):
 def test_random_aggregates_over_joins_equal_sql(seed):
     rng = random.Random(seed)
     catalog = plan_catalog({f"v{number}": draw_select(rng) for number in range(6)})
-    digests = {view.name: view.compact.digest for view in catalog.views if view.compact_nodes}
+    digests = {view.name: view.compact.digest for view in catalog.views if view.compact is not view}
     assert len(digests) > 1
     compact = catalog.with_versions(digests)
     check_views(compact, seed, [view for view in compact.views if view.name in digests])
@@ -83,7 +84,7 @@ def test_retention_rebuilds_only_the_plans_that_do_not_suit_it():
     regular = plan(select, retention=None)
     compact = plan(select)
     assert compact.digest == regular.compact.digest != regular.digest
-    assert compact.digests.isdisjoint(version.digest for version in regular.versions)
+    assert list_continued_digests(compact).isdisjoint(plan.digest for plan in (regular, *list_versions(regular)))
     assert regular.as_deployed([compact.digest]).digest == compact.digest
 
 
@@ -93,7 +94,7 @@ def test_view_keeps_its_regular_plan_if_that_suits_the_retention(join, continued
     regular = plan(select, retention=None)
     view = plan(select)
     assert view.digest == regular.digest
-    assert [version.version for version in regular.versions if version.digest in view.digests] == continued_versions
+    assert [plan.version for plan in list_versions(regular) if view.can_continue(plan.digest)] == continued_versions
 
 
 @pytest.mark.parametrize("outputs", ["l.kg", "h.town"])

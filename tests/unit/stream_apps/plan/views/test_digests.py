@@ -10,6 +10,7 @@ from itertools import product
 import pytest
 
 from fluvial.stream_apps.declare.sql.definitions import ViewAlert
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views import nodes
 from fluvial.stream_apps.plan.views.costs import describe_node
 from fluvial.stream_apps.plan.views.digests import STORED_CLASSES
@@ -54,7 +55,7 @@ DIGESTS = {
 
 
 def test_rewording_a_message_changes_no_digest(monkeypatch):
-    view = plan(UNDIVIDED).original
+    view = as_first_plan(plan(UNDIVIDED))
     assert view.digest == DIGESTS[Obstacle.COLLATION]
     monkeypatch.setattr(nodes.Recompute, "description", property(lambda node: f"All of it: {node.fallback}"))
     for obstacle, digest in DIGESTS.items():
@@ -65,7 +66,7 @@ def test_rewording_a_message_changes_no_digest(monkeypatch):
 
 
 def test_renaming_or_moving_a_class_changes_no_digest():
-    view = plan(JOINED).original
+    view = as_first_plan(plan(JOINED))
     alert = replace(view, declared=replace(view.declared, alert=ViewAlert("critical")))
     with ExitStack() as stack:
         for kind, attribute in product(STORED_CLASSES, ("__name__", "__qualname__", "__module__")):

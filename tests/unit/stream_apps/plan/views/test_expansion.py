@@ -25,6 +25,7 @@ from support.dataflows import (
     reference_database,
     shared_workspace,
 )
+from support.released_plans import list_continued_digests
 from support.view_runs import naming, run_views
 
 pytestmark = pytest.mark.slow
@@ -181,7 +182,9 @@ def test_macros_and_saved_queries_keep_a_total_compiled():
 def test_view_that_needed_no_order_keeps_its_text_and_its_digest(select):
     view = plan_with_definitions(select)
     assert view.declared.select == select
-    assert view.in_version(6).digests == plan(select).digests
+    assert list_continued_digests(view) == list_continued_digests(plan(select)) | {
+        one.digest for one in view.candidate_plans
+    }
 
 
 APPLICATION = """

@@ -5,6 +5,7 @@ import pytest
 from fluvial import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.nodes import Join, Map, Recompute, Scan
+from support.released_plans import in_version
 
 TABLES = """
 CREATE TABLE cities (city VARCHAR PRIMARY KEY, country VARCHAR);
@@ -90,4 +91,4 @@ def test_joins_follow_keys_and_conditions(source, expected):
 )
 def test_written_order_stays(source):
     view = plan_count(source)
-    assert print_joins(view.nodes[-1]) == print_joins(view.in_version(7).nodes[-1])
+    assert print_joins(view.nodes[-1]) == print_joins(in_version(view, 7).nodes[-1])

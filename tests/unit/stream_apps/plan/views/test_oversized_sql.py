@@ -45,7 +45,9 @@ def test_refusal_has_position_and_reason(case):
 
 
 def test_views_that_double_are_refused_before_any_is_planned(monkeypatch):
-    monkeypatch.setattr("fluvial.stream_apps.plan.views.planner.plan_view", lambda view, *_: pytest.fail(view.name))
+    monkeypatch.setattr(
+        "fluvial.stream_apps.plan.views.planner.plan_view", lambda request, *_: pytest.fail(request.view.name)
+    )
     views = "".join(f"CREATE MATERIALIZED VIEW v{n + 1} AS {SELF_JOIN.format(n)};\n" for n in range(20))
     with pytest.raises(PipelineError, match=r":12:\d+: view v11 is too large"):
         Catalog([Declaration.from_sql(TABLE + views)])
@@ -53,7 +55,7 @@ def test_views_that_double_are_refused_before_any_is_planned(monkeypatch):
 
 def test_eight_doubling_layers_are_planned():
     view = plan_view(in_layers(8, SELF_JOIN))
-    assert len(view.original.nodes) > 1_000
+    assert len(view.outline_nodes) > 1_000
     assert len(view.nodes) < 100
 
 

@@ -11,6 +11,7 @@ from fluvial.stream_apps.declare.sql import plan_cache
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views import binding, planner
 from support.application_events import read_application
+from support.released_plans import list_continued_digests
 
 pytestmark = pytest.mark.slow
 SQL = """
@@ -31,7 +32,9 @@ def plan(monkeypatch, tmp_path):
     monkeypatch.setattr(plan_cache, "private_folder", lambda _: tmp_path)
     plan_view = planner.plan_view
     names = set()
-    monkeypatch.setattr(planner, "plan_view", lambda view, *rest: names.add(view.name) or plan_view(view, *rest))
+    monkeypatch.setattr(
+        planner, "plan_view", lambda request, *rest: names.add(request.view.name) or plan_view(request, *rest)
+    )
 
     def plan_text(text):
         names.clear()
@@ -69,7 +72,7 @@ def test_cached_plans_have_the_same_digests(plan, name):
     second, names = plan(read_application(name))
 
     assert len(names) < len(all_names) / 2
-    assert [view.digests for view in second.views] == [view.digests for view in first.views]
+    assert list(map(list_continued_digests, second.views)) == list(map(list_continued_digests, first.views))
     assert [view.layout for view in second.views] == [view.layout for view in first.views]
 
 

@@ -1,6 +1,6 @@
 """Ordinary views over a table with a retention need no option, equal SQL over all events, and keep no row for each.
 
-Deployments store the digest of a plan, so compact_digests.txt pins it. Running this file writes that again.
+Deployments store the digest of a plan, so compact_digests.txt pins the plans that earlier releases gave these views.
 """
 
 from pathlib import Path
@@ -63,12 +63,9 @@ def test_views_equal_sql_over_all_events_and_keep_few_rows(names):
 
 
 def list_digests(catalog):
+    released_plans = [(view.name, view.released_plans[0]) for view in catalog.views if view.released_plans]
     return [
-        f"{view.name} {plan.digest}"
-        for view in catalog.views
-        for plan in dict.fromkeys((view.in_version(6), view.in_version(7), view))
+        f"{name} {plan.digest}"
+        for name, newest in released_plans
+        for plan in dict.fromkeys((newest.in_version(6), newest.in_version(7), newest))
     ]
-
-
-if __name__ == "__main__":
-    DIGESTS.write_text("\n".join(list_digests(plan_catalog(list_statements(VIEWS)))) + "\n")

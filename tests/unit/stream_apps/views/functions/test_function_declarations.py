@@ -9,6 +9,7 @@ import fluvial
 from fluvial.errors import PipelineError, SettingsError
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.loading import load_catalog, load_undeployed_catalog
+from support.released_plans import list_continued_digests
 
 VIEWS = """
 CREATE TABLE posts (id BIGINT PRIMARY KEY, author VARCHAR, body VARCHAR);
@@ -66,7 +67,7 @@ def load(tmp_path_factory, monkeypatch):
 
 
 def list_digests(catalog):
-    return {view.name: view.digests for view in catalog.views}
+    return {view.name: list_continued_digests(view) for view in catalog.views}
 
 
 def test_a_file_of_functions_does_not_bring_the_shipped_views(load):

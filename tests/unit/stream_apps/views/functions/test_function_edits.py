@@ -10,6 +10,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
 from fluvial.stream_apps.plan.loading import load_undeployed_catalog
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
+from support.released_plans import list_continued_digests
 
 IMPORTS = "import collections, dataclasses, enum, functools, operator, typing\nimport fluvial, numpy\n"
 FUNCTION = "\n@fluvial.function\ndef score(x: float) -> float:\n    return "
@@ -137,6 +138,6 @@ def test_unchanged_views_accept_the_digests_of_release_0_4(tmp_path):
     declarations = f"{tmp_path / 'views.sql'}, {tmp_path / 'functions.py'}"
     totals, overall = load_undeployed_catalog(Settings.model_validate({"worker": {"declarations": declarations}})).views
     [step] = list_first_stateful_nodes(totals)
-    assert "2b4fc035ee1da24c" in totals.digests
-    assert "6a7ca504244165c2" in overall.digests
+    assert "2b4fc035ee1da24c" in list_continued_digests(totals)
+    assert "6a7ca504244165c2" in list_continued_digests(overall)
     assert list_stored_forms(step.digest)[1] == "901800573219baf2"

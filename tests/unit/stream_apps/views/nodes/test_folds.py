@@ -18,6 +18,7 @@ from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from support.dataflows import assert_same_rows, erase, plan, rows_by_sql, shared_workspace, use_tiny_thresholds
+from support.released_plans import in_version
 from support.seeds import mark_as_trials
 from support.view_runs import check_views, plan_catalog
 
@@ -122,7 +123,7 @@ def test_rows_equal_sql_after_an_erasure_and_do_not_depend_on_batches(name, vers
     if seed % 2:
         use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)
-    view = plan_folded(*VIEWS[name]).in_version(version)
+    view = in_version(plan_folded(*VIEWS[name]), version)
     events = draw_log(rng)
     remaining = [event for offset, event in enumerate(events) if offset >= 300 or event["person"] != "ann"]
 

@@ -5,6 +5,7 @@ from decimal import Decimal
 from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.nodes import backlog_sorting
 from support.dataflows import Partitions, assert_same_rows, rows_by_sql
+from support.released_plans import in_version
 from support.view_runs import plan_catalog
 
 TIMELINES = """
@@ -21,7 +22,7 @@ def run_plans(select, orders):
     """Return the stored bytes of a view with the plan of version 7, and with its newest one."""
     [view] = plan_catalog({"v": select}).views
     sizes = []
-    for plan in (view.in_version(7), view):
+    for plan in (in_version(view, 7), view):
         partitions = Partitions(plan)
         partitions.send("orders", orders)
         partitions.settle()

@@ -37,6 +37,7 @@ from support.dataflows import (
 )
 from support.expiring import ExpiringCluster, declare_expiring
 from support.random_views import Grammar, IncrementalGrammar, draw_view
+from support.released_plans import in_version
 from support.seeds import split_seeds
 from support.tasks import Tasks
 from support.view_runs import naming
@@ -117,7 +118,7 @@ def test_logical_partition_reaches_the_result_without_its_key(name):
 def test_tasks_publish_what_partitions_would(seed):
     rng = random.Random(seed)
     select, earlier = draw_view(seed, (1, 1, 2)[seed % 3], (Grammar, IncrementalGrammar)[seed % 2])
-    view = plan(select, **earlier).in_version(rng.choice([1, 5, 6, 6]))
+    view = in_version(plan(select, **earlier), rng.choice([1, 5, 6, 6]))
     logical_partitions = LogicalPartitions(rng.choice([1, 3, 4]), rng.choice(list(PARTITIONERS)))
     assert not any(map(explain_unsafe_ids, view.parts))
     compare_with_partitions(view, logical_partitions, rng.choice([2, 5]), seed)
@@ -129,7 +130,7 @@ def test_row_that_an_update_moves_to_another_task_gets_another_id(count):
     rows, records = compare_with_partitions(view, LogicalPartitions(count), task_count=4)
     assert_same_rows(rows.values(), rows_by_sql(view, records))
     assert explain_unsafe_ids(view) is None
-    assert "window function" in explain_unsafe_ids(view.in_version(5))
+    assert "window function" in explain_unsafe_ids(in_version(view, 5))
 
 
 @pytest.mark.parametrize(("select", "is_in_one_task"), [("SELECT meter, id FROM orders", True), (COUNTS, False)])

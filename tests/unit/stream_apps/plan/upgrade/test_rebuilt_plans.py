@@ -5,6 +5,7 @@ import pytest
 from fluvial import Declaration
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes
+from support.released_plans import list_versions
 
 SQL = """
 CREATE TABLE r (id BIGINT NOT NULL, site VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, n BIGINT, p DOUBLE)
@@ -27,7 +28,9 @@ def list_frozen_states(view):
 )
 def test_view_of_0_3_that_0_4_has_rebuilt_after_expiry_keeps_its_plan(select, version, digest_in_0_4):
     _, view = Catalog([Declaration.from_sql(f"{SQL} CREATE MATERIALIZED VIEW v AS {select}")]).views
-    continuing = [one.version for one in view.versions if list_frozen_states(one) == list_frozen_states(view.original)]
+    continuing = [
+        one.version for one in list_versions(view) if list_frozen_states(one) == list_frozen_states(view.outline)
+    ]
     assert max(continuing) == version
     deployed = view.as_deployed([digest_in_0_4])
     assert (deployed.version, deployed.has_shared_shuffle) == (version, version > 2)
