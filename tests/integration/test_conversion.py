@@ -18,7 +18,6 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.transport.admin import admin_client
 from fluvial.deployment.changes.deployed import delete_checkpoints
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views
-from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
@@ -41,26 +40,35 @@ PULSES = Topic("pulses", "fluvial.iot.SensorReading", key="sensor_id", identity=
 METERS = Lookup("meters", key="sensor_id", fields={"building": "string"})
 TOTALS = {"pulses": Count(), "total": Sum("value")}
 STATISTICS = {"mean": Mean("value"), "spread": StdDev("value"), "peak": Max("value"), "last": Last("value")}
+LEADERS = {"leader": MaxBy("sensor_id", by="value"), "leaders": Top("sensor_id", 2, by=Sum("value")), "first": First("value")}
 
 DECLARATION = Declaration(
     (
         Pipeline(PULSES, key="sensor_id", window=Tumbling(60_000), aggregates=TOTALS | STATISTICS, table="pulse_minute"),
+        Pipeline(PULSES, key="metric", window=Tumbling(60_000), aggregates=TOTALS | LEADERS, table="metric_minute"),
         Pipeline(PULSES, join=METERS, key="building", window=Session(600_000), aggregates=TOTALS, table="building_runs"),
     ),
     alerts=(AlertRule("high", "pulse_minute", Threshold(above=1000.0), "peak"),),
 )
 """
+# The view of the hours reads the events, because it merges means. But their pipeline has only got the final steps.
+ROLLUP = """
+STEPS = Pipeline(PULSES, key="sensor_id", window=Tumbling(5_000), aggregates=TOTALS | {"mean": Mean("value")}, table="pulse_steps")
+HOURLY = {"pulses": Sum("pulses"), "mean": Mean("mean")}
+HOURS = Pipeline(STEPS, key="sensor_id", window=Tumbling(3_600_000), aggregates=HOURLY, table="pulse_hour")
+DECLARATION = Declaration((*DECLARATION.pipelines, STEPS, HOURS), alerts=DECLARATION.alerts)
+"""
 SQL = "CREATE MATERIALIZED VIEW pulse_counts AS SELECT sensor_id, count(*) AS n FROM pulses GROUP BY ALL;"
-# Without their events, these keep the stored values.
-INEXACT_COLUMNS = ("p50", "p95", "p99", "distinct", "authors", "top", "top_counts", "top_values", "surprise")
-# As pipelines, they have not got the open minutes yet.
-FORMER_ROLLUPS = ("hashtag_authors", "trending_hour")
+# The old release and the views estimate these, each within 1 %.
+QUANTILES = ("p50", "p95", "p99")
+# In a row whose events are gone, these keep the values that they had at the conversion.
+KEPT_COLUMNS = (*QUANTILES, "distinct", "authors", "leader", "leaders", "leaders_values")
 
 
 @contextmanager
-def deployed_pipelines(cluster_settings, folder, *, shipped=False, sql="", **worker):
+def deployed_pipelines(cluster_settings, folder, *, shipped=False, pipelines=PIPELINES, sql="", **worker):
     """Provide a deployment that release 0.6 has provisioned, and the function that runs the commands of that release."""
-    (folder / "pulses.py").write_text(PIPELINES)
+    (folder / "pulses.py").write_text(pipelines)
     (folder / "views.sql").write_text(sql)
     declarations = ",".join(str(folder / name) for name in ["pulses.py", *(["views.sql"] if sql else [])])
     cluster = configured(
@@ -82,7 +90,7 @@ def deployed_pipelines(cluster_settings, folder, *, shipped=False, sql="", **wor
             yield views, run_old
 
 
-def publish_readings(views, table, seconds, offset=0):
+def publish_readings(views, table, seconds, offset=0, meters=METERS):
     """Each meter has a reading at some seconds after the start. That on the roof is always too high."""
     rows = [
         {
@@ -95,7 +103,7 @@ def publish_readings(views, table, seconds, offset=0):
             "sequence": second * 1000 + offset,
         }
         for second in seconds
-        for meter in METERS
+        for meter in meters
     ]
     views.publish(table, rows)
 
@@ -146,19 +154,39 @@ def read_sql(views, query):
     return list(map(json.loads, views.commands.run("sql", "--format", "json", query).out.splitlines()))
 
 
-def find_differences(views):
-    """Compare the exact columns of each view with its query over all events that were ever published."""
+def compute_rows(views):
+    """Return the rows of each view's query over all events that were ever published, by their keys and windows."""
+    compared_views = [view for view in views.catalog.views if not view.declared.alert]
+    return {view.name: index_rows(view, views.reference.compute(view.name)) for view in compared_views}
+
+
+def index_rows(view, rows):
+    names = [name for name in rows.column_names if name != "author_id"]  # a pseudonym
+    identity = [name for name in names if name in (*view.key, "sensor_id", "metric", "window_start")]
+    indexed = {tuple(map(row.get, identity)): row for row in rows.select(names).to_pylist()}
+    assert len(indexed) == len(rows) > 0, view.name
+    return indexed
+
+
+def find_differences(views, converted_rows):
+    """Compare all columns of each view with SQL. ``converted_rows`` are those of `compute_rows` when the old release stopped."""
     differences = {}
-    for view in (view for view in views.catalog.views if not view.declared.alert and view.name not in FORMER_ROLLUPS):
-        names = [
-            column.name for column in view.columns if column.name not in (*INEXACT_COLUMNS, "author_id")
-        ]  # a pseudonym
-        expected, actual = (
-            list_rows(rows.select(names)) for rows in (views.reference.compute(view.name), views.read(view.name))
-        )
-        assert expected, view.name
-        if difference := compare_rows(expected, actual):
-            differences[view.name] = str(difference)
+    for name, expected_rows in compute_rows(views).items():
+        view = next(view for view in views.catalog.views if view.name == name)
+        actual_rows = index_rows(view, views.read(name))
+        for identity in expected_rows.keys() | actual_rows.keys():
+            expected = expected_rows.get(identity, {})
+            # Each window that had begun by then has lost events.
+            expected |= {
+                key: value for key, value in converted_rows[name].get(identity, {}).items() if key in KEPT_COLUMNS
+            }
+            approximate = {
+                key: pytest.approx(value, rel=0.021 if key in QUANTILES else 1e-9)
+                for key, value in expected.items()
+                if isinstance(value, float) or key.endswith("_values")
+            }
+            if actual_rows.get(identity) != expected | approximate:
+                differences[name, identity] = (expected, actual_rows.get(identity))
     return differences
 
 
@@ -189,6 +217,7 @@ def test_rows_open_windows_lookups_and_alerts_continue_without_their_events(clus
         with expiring_earlier_events(views):
             publish_all(views, range(210, 225, 3))
             run_old("run", "--until-caught-up")
+        converted_rows = compute_rows(views)
         publish_all(views, range(225, 231, 3))  # producers need not stop
         old_minutes = read_cql(views, "sensor_minute")
         old_alerts = read_cql(views, "alerts")
@@ -198,12 +227,13 @@ def test_rows_open_windows_lookups_and_alerts_continue_without_their_events(clus
             assert "`fluvial apply`" in run(*command.split(), code=1).err
         plan = run("plan").out
         assert "the rest of 6 open windows in p50, p95, p99" in plan, plan
+        assert "nothing tells whether they repeat or precede deleted ones" in plan
         assert "NEEDS" not in plan
         assert "--accept-data-loss" in run("apply", "--yes", code=1).err
         assert read_cql(views, "sensor_minute") == old_minutes
         assert "Converted." in run("apply", "--accept-data-loss").out
 
-        assert find_differences(views) == {}
+        assert find_differences(views, converted_rows) == {}
         stored = sorted(
             (row["sensor_id"], row["count"], row["p95"], row["final"], row["source_offset"]) for row in old_minutes
         )
@@ -213,11 +243,19 @@ def test_rows_open_windows_lookups_and_alerts_continue_without_their_events(clus
         assert "No changes" in run("plan").out
 
         publish_all(views, range(231, 300, 3))
-        publish_readings(views, "pulses", [200], offset=500)  # late, and between deleted events
+        publish_all(views, range(0, 225, 3))  # repetitions of deleted and of remaining events
+        # Late events count in a window without a carried row, and after the deleted events.
+        publish_readings(views, "pulses", [-120, 226], offset=500, meters=METERS[:2])
         views.catch_up()
-        assert find_differences(views) == {}
+        assert find_differences(views, converted_rows) == {}
         assert read_cql(views, "alerts") == old_alerts
         assert find_incomplete_views(views.settings, load_deployed(views).views) == ()
+
+        run("erase", "--key", "sensor_id=roof", "--yes")
+        for table in ("metric_minute", "metric_minute_history", "metric_minute_carried"):
+            assert "roof" not in str(read_sql(views, f"FROM {table}"))
+        # The rows of the deleted events keep the totals, which are also those of other meters.
+        assert [row["pulses"] for row in read_cql(views, "metric_minute")].count(60) == 3
 
 
 @pytest.mark.trial
@@ -227,8 +265,9 @@ def test_conversion_survives_a_failure_after_each_step_and_its_rows_are_in_backu
         publish_all(views, range(0, 210, 3))
         with expiring_earlier_events(views):
             run_old("run", "--until-caught-up")
-        convert_with_failures(views, "--yes")
-        assert find_differences(views) == {}
+        converted_rows = compute_rows(views)
+        convert_with_failures(views, "--accept-data-loss")
+        assert find_differences(views, converted_rows) == {}
         assert [alert["state"] for alert in read_cql(views, "alerts")] == ["firing"]
 
         run("storage", "backup", "backup")
@@ -239,16 +278,30 @@ def test_conversion_survives_a_failure_after_each_step_and_its_rows_are_in_backu
         run("storage", "restore", "backup", "--yes")
         publish_all(views, range(210, 270, 3))
         views.catch_up()
-        assert find_differences(views) == {}
+        assert find_differences(views, converted_rows) == {}
 
         run("apply", "--yes", "--rebuild", "pulse_minute")
-        assert find_differences(views) == {}
+        assert find_differences(views, converted_rows) == {}
         assert find_incomplete_views(views.settings, load_deployed(views).views) == ()
 
         run("erase", "--key", "sensor_id=cellar", "--yes")
         views.catch_up()
         for table in ("pulse_minute", "pulse_minute_history", "pulse_minute_carried"):
             assert read_sql(views, f"SELECT count(*) AS n FROM {table} WHERE sensor_id = 'cellar'") == [{"n": 0}]
+
+
+@pytest.mark.trial
+def test_rollup_continues_with_the_windows_that_were_open_in_its_source(cluster_settings, tmp_path):
+    with deployed_pipelines(cluster_settings, tmp_path, pipelines=PIPELINES + ROLLUP) as (views, run_old):
+        publish_all(views, range(0, 90, 3))
+        with expiring_earlier_events(views):
+            publish_all(views, range(90, 225, 3))
+            run_old("run", "--until-caught-up")
+        converted_rows = {name: {} for name in compute_rows(views)}
+        output = views.commands.run("apply", "--accept-data-loss").out
+        assert "pulse_hour_carried" in output
+        assert "the open windows of its source" not in output
+        assert find_differences(views, converted_rows) == {}
 
 
 @pytest.mark.trial
@@ -275,6 +328,7 @@ def test_outdated_rows_are_refused_and_a_pipeline_without_a_view_is_converted_la
         publish_all(views, range(0, 210, 3))
         with expiring_earlier_events(views):
             run_old("run", "--until-caught-up")
+        converted_rows = compute_rows(views)
         old_runs = read_cql(views, "building_runs")
         # As if the workers had been stopped before they wrote the newest state of an open window.
         views.session.execute(
@@ -290,8 +344,8 @@ def test_outdated_rows_are_refused_and_a_pipeline_without_a_view_is_converted_la
         assert read_cql(views, "building_runs") == old_runs
 
         declare(PIPELINES)
-        assert "Converted." in run("apply", "--yes").out
-        assert find_differences(views) == {}
+        assert "Converted." in run("apply", "--accept-data-loss").out
+        assert find_differences(views, converted_rows) == {}
 
 
 @pytest.mark.trial
@@ -308,6 +362,8 @@ def test_shipped_results_of_earlier_releases_continue_without_their_events(clust
             with expiring_earlier_events(views):
                 publish_all(views, range(210, 225, 3))
                 run_old([program, "run", "--until-caught-up"])
+            converted_rows = compute_rows(views)
             publish_all(views, range(225, 300, 3))
+            publish_all(views, range(0, 210, 9))  # repetitions
             assert "sensor_minute_carried" in views.commands.run("apply", "--accept-data-loss").out
-            assert find_differences(views) == {}
+            assert find_differences(views, converted_rows) == {}

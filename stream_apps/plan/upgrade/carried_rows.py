@@ -5,6 +5,9 @@ The conversion stores what the missing events have added to each row in a table 
     SELECT key, window_start, window_end, sum(count) AS count, max(max) AS max, …
     FROM (FROM (its declared query) UNION ALL BY NAME FROM the carried rows) GROUP BY key, window_start, window_end
 
+Nothing tells whether an event that arrives later is one of the missing ones, sent again, or where it belongs among them. So a
+view with a `Cutoff` adds only those events to a carried row that are newer than all missing ones.
+
 A comment in the generated SQL has a `Carry` as JSON, which says how. It applies whenever the declarations are planned.
 """
 
@@ -12,8 +15,8 @@ A comment in the generated SQL has a `Carry` as JSON, which says how. It applies
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from typing import Literal
 
 from fluvial.base.formats.quoting import quote_name
@@ -22,11 +25,11 @@ from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.sql.definitions import Location, View
 from fluvial.stream_apps.plan.upgrade import GENERATED_FILE
 from fluvial.stream_apps.plan.upgrade.lineage import describe_function, find_clock_columns, trace_columns
+from fluvial.stream_apps.plan.views.references import list_read_names
+from fluvial.stream_apps.plan.views.syntax import parse_query
 
 START = "window_start"
 END = "window_end"
-# In the carried table, the value of a "last" column that the remaining events had given at the conversion.
-BASELINE_PREFIX = "baseline_of_"
 _COMMENT = "-- carry: "
 _CARRIED_PREFIX = "fluvial_carried_"
 _SESSION = "fluvial_session"
@@ -53,8 +56,30 @@ class Merge:
 
 
 @dataclass(frozen=True, slots=True)
+class Cutoff:
+    """Separates the events that are certainly new from those that may repeat missing ones.
+
+    Attributes:
+        until_ms: no missing event has a later time. A carried window that ends by then is closed: it keeps its stored values.
+        since_ms: the start of the earliest carried row that is not closed. The view ignores all events from then through
+            ``until_ms``, because the carried rows have their share.
+        times: the expression of the event time in each table whose events it ignores. It is empty if all rows are closed.
+    """
+
+    until_ms: int
+    since_ms: int = 0
+    times: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
 class Carry:
-    """How a view continues the rows in a table. ``columns`` are all that it had at the conversion."""
+    """How a view continues the rows in a table.
+
+    Attributes:
+        columns: all that the view had at the conversion.
+        cutoff: None if any late event can be added exactly.
+        stored_names: the names of the columns that have another one in the table.
+    """
 
     view: str
     table: str
@@ -62,11 +87,19 @@ class Carry:
     key: Sequence[str]
     columns: Sequence[str]
     merges: Mapping[str, Merge]
+    cutoff: Cutoff | None = None
+    stored_names: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def identity(self) -> list[str]:
         """The columns that tell its rows apart."""
         return [*self.key] if self.shape == "latest" else [*self.key, START, END]
+
+    def is_closed(self, window_end: str) -> str:
+        """Return the condition in SQL that a carried row with some end keeps its stored values."""
+        if self.cutoff is None or self.shape != "windows":
+            return "false"
+        return f"{window_end} <= {_write_time(self.cutoff.until_ms)}"
 
     def as_comment(self) -> str:
         """Return the line that `continue_carried_rows` reads."""
@@ -83,7 +116,8 @@ def continue_carried_rows(views: Sequence[View], declarations: Sequence[Declarat
     carries = {carry.view: carry for text in texts for carry in _read_comments(text)}
 
     def adapt(view: View) -> View:
-        select = merge_carried_rows(view.select, carries[view.name])
+        others = [other for other in views if other.name not in carries]
+        select = merge_carried_rows(view.select, carries[view.name], others)
         location = Location(view.location.file, view.location.line, view.location.column)
         return replace(view, select=select, location=location, written=view.text, former_text=None)
 
@@ -93,17 +127,21 @@ def continue_carried_rows(views: Sequence[View], declarations: Sequence[Declarat
 def _read_comments(text: str) -> Iterable[Carry]:
     for line in re.findall(rf"^{_COMMENT}(.*)$", text, re.MULTILINE):
         fields = json.loads(line)
-        yield Carry(**fields | {"merges": {name: Merge(**merge) for name, merge in fields["merges"].items()}})
+        fields["merges"] = {name: Merge(**merge) for name, merge in fields["merges"].items()}
+        yield Carry(**fields | {"cutoff": Cutoff(**cutoff) if (cutoff := fields.get("cutoff")) else None})
 
 
-def merge_carried_rows(select: str, carry: Carry) -> str:
-    """Return a query for the rows of another one, together with the carried rows. Raises like `continue_carried_rows`."""
+def merge_carried_rows(select: str, carry: Carry, other_views: Collection[View] = ()) -> str:
+    """Return a query for the rows of another one, together with the carried rows. Raises like `continue_carried_rows`.
+
+    ``other_views`` are the views without carried rows, through which the query may read events.
+    """
     traced = trace_columns(select)
     columns = list(traced or carry.columns)
     _require_same_meaning(carry, columns, {name: describe_function(tree) for name, tree in traced.items()})
     clock_columns = find_clock_columns(traced, (START, END))
     stored = [name for name in columns if name not in clock_columns]
-    declared = f"SELECT {list_names(stored)} FROM ({select}\n)"
+    declared = f"SELECT {list_names(stored)} FROM ({apply_cutoff(select, carry.cutoff, other_views)}\n)"
     carried = f"SELECT {', '.join(_select_carried(carry, stored))} FROM {quote_name(carry.table)}"
     if carry.shape == "latest":
         rows = f"SELECT *, 0 AS fluvial_age FROM ({declared}) UNION ALL BY NAME SELECT *, 1 AS fluvial_age FROM ({carried})"
@@ -113,12 +151,43 @@ def merge_carried_rows(select: str, carry: Carry) -> str:
         if carry.shape == "sessions":
             declared = assign_sessions(declared, quote_name(carry.table), carry.key)
             carried = f"SELECT *, {START} AS {_SESSION} FROM ({carried})"
+        elif carry.cutoff is not None:
+            identity = list_names(carry.identity)
+            closed = f"SELECT {identity} FROM {quote_name(carry.table)} WHERE {carry.is_closed(END)}"
+            declared += f" AS fresh ANTI JOIN ({closed}) AS closed USING ({identity})"
         merged = group_rows(f"{declared} UNION ALL BY NAME {carried}", carry, stored)
     outputs = (
         f"{clock_columns[name]} AS {quote_name(name)}" if name in clock_columns else quote_name(name)
         for name in columns
     )
     return f"SELECT {', '.join(outputs)} FROM ({merged})"
+
+
+def apply_cutoff(select: str, cutoff: Cutoff | None, other_views: Collection[View]) -> str:
+    """Return a query without the events that a cutoff ignores. ``WITH`` queries take the names of the tables and other views."""
+    if cutoff is None or not cutoff.times:
+        return select
+    bounds = f"{_write_time(cutoff.since_ms)} AND {_write_time(cutoff.until_ms)}"
+    definitions = {
+        table.lower(): f"{quote_name(table)} AS (FROM {quote_name(table)} WHERE ({time} BETWEEN {bounds}) IS NOT true)"
+        for table, time in cutoff.times.items()
+    }
+    unvisited = {view.name.lower(): view for view in other_views}
+
+    def define_inputs(query: str) -> bool:
+        """Define the views through which a query reads those tables, and return whether it reads any of them."""
+        names = sorted(list_read_names(parse_query(query)))
+        for name in names:
+            if (view := unvisited.pop(name, None)) and define_inputs(view.select):
+                columns = f"({list_names(view.column_names)})" if view.column_names else ""
+                definitions[name] = f"{quote_name(view.name)}{columns} AS ({view.select}\n)"
+        return any(name in definitions for name in names)
+
+    return f"WITH {', '.join(definitions.values())} FROM ({select}\n)" if define_inputs(select) else select
+
+
+def _write_time(time_ms: int) -> str:
+    return f"epoch_ms({time_ms:d})::TIMESTAMPTZ"
 
 
 def _require_same_meaning(carry: Carry, columns: Sequence[str], functions: Mapping[str, str]) -> None:
@@ -145,11 +214,11 @@ def _select_carried(carry: Carry, columns: Sequence[str]) -> Iterable[str]:
     """Values that cannot be aggregated together with those of the query get columns of their own."""
     for name in columns:
         merge = carry.merges.get(name)
+        stored_name = quote_name(carry.stored_names.get(name, name))
         if merge is not None and merge.kind in ("first", "last", "keep") and carry.shape != "latest":
-            yield f"{quote_name(name)} AS {quote_name(_CARRIED_PREFIX + name)}"
-            yield from [quote_name(BASELINE_PREFIX + name)] if merge.kind == "last" else []
+            yield f"{stored_name} AS {quote_name(_CARRIED_PREFIX + name)}"
         elif merge is not None or name in (*carry.key, START, END):
-            yield quote_name(name)
+            yield f"{stored_name} AS {quote_name(name)}"
 
 
 def assign_sessions(select: str, carried_table: str, key: Sequence[str]) -> str:
@@ -193,7 +262,7 @@ def _merge_values(carry: Carry, name: str) -> str:
         case "keep":
             return f"coalesce({carried}, {last})"
         case "last":
-            return f"coalesce(CASE WHEN {last} = max({_part(BASELINE_PREFIX + name)}) THEN {carried} END, {last}, {carried})"
+            return f"coalesce({last}, {carried})"
         case "mean":
             combined = f"sum({count} * {mean}) / sum({count})"
         case "stddev_samp" | "stddev_pop":

@@ -40,17 +40,18 @@ def is_id_type(sql_type: str) -> bool:
 
 def as_sql_values(column_types: Collection[str], text: str) -> Iterator[str]:
     """Yield an id as columns of these types store it: 007 as 7, and a UUID in lower case."""
-    if parse := _choose_parser(column_types):
+    for parse in filter(None, set(map(_choose_parser, column_types))):
         with suppress(ValueError):
             yield str(parse(text))
 
 
 def can_store(column_types: Collection[str], text: str) -> bool:
-    """Return whether a text can be an id in columns of these types."""
-    return _choose_parser(column_types) is None or any(as_sql_values(column_types, text))
+    """Return whether a text can be an id in a column of any of these types."""
+    takes_any_text = not column_types or not all(map(_choose_parser, column_types))
+    return takes_any_text or any(as_sql_values(column_types, text))
 
 
-def _choose_parser(column_types: Collection[str]) -> Callable[[str], UUID | int] | None:
-    if set(column_types) == {"UUID"}:
+def _choose_parser(sql_type: str) -> Callable[[str], UUID | int] | None:
+    if sql_type == "UUID":
         return UUID
-    return int if column_types and all(map(_INTEGER_TYPES.fullmatch, column_types)) else None
+    return int if _INTEGER_TYPES.fullmatch(sql_type) else None

@@ -55,10 +55,10 @@ def plan_conversion(settings: Settings, catalog: Catalog, options: PlanOptions) 
     if (conversion := _read_begun(settings)) is not None:
         return _describe_rest(conversion)
     with connected(settings.cassandra, "read") as session:
-        if (found := find_leftovers(settings, catalog, session)) is None:
+        if (leftovers := find_leftovers(settings, catalog, session)) is None:
             return None
         with _open_workspace(settings) as database:
-            return _survey(settings, catalog, found, session, database, options, no_report)[0].shown
+            return _survey(settings, catalog, leftovers, session, database, options, no_report)[0].shown
 
 
 def convert_and_apply(settings: Settings, catalog: Catalog, options: PlanOptions, dialog: Dialog) -> Catalog:
@@ -67,8 +67,8 @@ def convert_and_apply(settings: Settings, catalog: Catalog, options: PlanOptions
         dialog.show_plan(settings, catalog, _describe_rest(conversion))
     else:
         with connected(settings.cassandra, "read") as session:
-            if (found := find_leftovers(settings, catalog, session)) is not None:
-                conversion, catalog = _begin(settings, catalog, found, session, options, dialog)
+            if (leftovers := find_leftovers(settings, catalog, session)) is not None:
+                conversion, catalog = _begin(settings, catalog, leftovers, session, options, dialog)
     if conversion is None:
         apply_declarations(settings, catalog, options, dialog)
         return catalog
@@ -109,7 +109,7 @@ def _open_workspace(settings: Settings) -> Iterator[Any]:
 def _survey(
     settings: Settings,
     catalog: Catalog,
-    found: Leftovers,
+    leftovers: Leftovers,
     session: Any,
     database: Any,
     options: PlanOptions,
@@ -119,19 +119,19 @@ def _survey(
     from fluvial.operations.upgrade.survey import Survey  # slow to import, and only needed once
 
     with open_registry(settings.registry) as registry:
-        plan = Survey(settings, catalog, found, session, registry, database, report, options.incomplete).plan()
+        plan = Survey(settings, catalog, leftovers, session, registry, database, report, options.incomplete).plan()
     declared = with_generated_sql(read_proposed_declarations(settings), as_sources(plan.conversion.sql))
     return plan, plan_declarations(settings, declared)
 
 
 def _begin(
-    settings: Settings, catalog: Catalog, found: Leftovers, session: Any, options: PlanOptions, dialog: Dialog
+    settings: Settings, catalog: Catalog, leftovers: Leftovers, session: Any, options: PlanOptions, dialog: Dialog
 ) -> tuple[Conversion, Catalog]:
     from fluvial.operations.upgrade.copies import Copier  # loads all formats
 
     with _open_workspace(settings) as database:
         with dialog.show_progress() as report:
-            plan, catalog = _survey(settings, catalog, found, session, database, options, report)
+            plan, catalog = _survey(settings, catalog, leftovers, session, database, options, report)
         dialog.show_plan(settings, catalog, plan.shown)
         plan.shown.require_applicable()
         dialog.approve(plan.shown, Protection(is_irreversible=any(change.loses_data for change in plan.shown.changes)))

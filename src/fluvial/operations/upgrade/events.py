@@ -10,6 +10,7 @@ from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.registry import Registry
 from fluvial.operations.audit.views.inputs import TableInput
 from fluvial.operations.audit.views.reference import ViewReference
+from fluvial.operations.upgrade.clocks import read_newest_times
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
@@ -28,6 +29,7 @@ class Events:
         is_stored: whether the former release has stored the table already, with records that Kafka has deleted.
         missing_records: how many neither the log, the archive nor the stored table has.
         lacking_until_ms: no event that is gone has a later time. None if all are there.
+        newest_missing_ms: such a time too, but as early as the checkpoints of the pipelines can prove it.
     """
 
     table: SqlTable
@@ -36,6 +38,7 @@ class Events:
     is_stored: bool
     missing_records: int
     lacking_until_ms: int | None
+    newest_missing_ms: int | None
 
 
 def survey_events(
@@ -59,15 +62,24 @@ def survey_events(
             missing_records = min(missing_records, reader.find_lacks(partitions).missing_records)
             if not reader.find_lacks(partitions).describe() and not any(one.history.horizon_ms for one in partitions):
                 cut_partitions = []
+    # Workers have refused the events that were further ahead of their records.
+    ahead_ms = int(settings.worker.max_ahead_seconds * 1000)
+    now_ms = settings.clients.now_ms()
     times = []
+    exact_times = []
     if cut_partitions:
         firsts = KafkaAdmin.connect(settings.kafka).first_since({(table.topic, number): 0 for number in cut_partitions})
-        times = [firsts.get((table.topic, number), (0, settings.clients.now_ms()))[1] for number in cut_partitions]
+        proven = read_newest_times(settings, table.topic, {number: first_offsets[number] for number in cut_partitions})
+        for number in cut_partitions:
+            times.append(firsts.get((table.topic, number), (0, now_ms))[1] + ahead_ms)
+            exact_times.append(min(times[-1], proven.get(number, now_ms)))
     if topic_ids - {"", log.topic_id}:  # the topic was deleted
-        times.append(settings.clients.now_ms())
-    # Workers have refused the events that were further ahead of their records.
-    until_ms = max(times) + int(settings.worker.max_ahead_seconds * 1000) if times else None
-    return Events(table, log, tuple(max(at.committed, 0) for at in positions), is_stored, missing_records, until_ms)
+        times.append(now_ms + ahead_ms)
+        exact_times.append(now_ms)
+    read_offsets = tuple(max(at.committed, 0) for at in positions)
+    return Events(
+        table, log, read_offsets, is_stored, missing_records, max(times, default=None), max(exact_times, default=None)
+    )
 
 
 def load_events(

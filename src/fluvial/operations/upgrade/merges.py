@@ -56,6 +56,9 @@ class MergeFinder:
         elif kind in ("mean", "stddev_samp", "stddev_pop"):
             count = self._find_sibling(call, "count")
             mean = self._find_sibling(call, "mean")
+        elif kind == "first" and call["filter"]:
+            count = self._find_sibling(call, "count")
+            kind = kind if count else "keep"
         is_complete = {"mean": count, "stddev_samp": count and mean, "stddev_pop": count and mean}.get(kind, True)
         return Merge(kind, sql_type, function, count, mean) if is_complete else Merge("keep", sql_type, function)
 

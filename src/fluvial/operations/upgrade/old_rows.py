@@ -130,7 +130,7 @@ def load_versions(database: Any, settings: Settings, registry: Registry, topic: 
 
 
 def _read_versions(settings: Settings, decoder: Decoder, topic: str, log: Log) -> Iterator[pa.Table]:
-    """Like the workers of pipelines, it leaves out the records that are no versions."""
+    """Yield the versions in the topic of a lookup. Like the workers of pipelines, it leaves out all other records."""
     [first], [end] = log.first_offsets, log.end_offsets
 
     async def fetch() -> list[Any]:

@@ -13,7 +13,6 @@ from typing import Any
 from fluvial.base.formats.quoting import quote_name
 from fluvial.operations.upgrade.old_rows import OldRows
 from fluvial.stream_apps.plan.upgrade.carried_rows import (
-    BASELINE_PREFIX,
     END,
     START,
     Carry,
@@ -36,10 +35,11 @@ def store_residuals(
     old: OldRows,
     types: dict[str, str],
     until_ms: int,
+    baseline_select: str,
     *,
     partial_columns: Collection[str] | None,
 ) -> str:
-    """Compare the stored rows up to a time with the view, and return the quoted name of a table with the carried rows.
+    """Compare the stored rows up to a time with a baseline, and return the quoted name of a table with the carried rows.
 
     For a rollup, whose input has carried rows already, ``partial_columns`` are those that still miss something, such as the
     quantiles of sketches that its input has never stored. It is None for a view that reads events.
@@ -48,7 +48,7 @@ def store_residuals(
     names = [name for name in types if name in (*carry.key, START, END, *carry.merges)]
     values = ", ".join(f"try_cast({quote_name(name)} AS {types[name]}) AS {quote_name(name)}" for name in names)
     stored = f"(SELECT {values}, final AS {IS_FINAL} FROM {old.table} WHERE epoch_ms({START}) <= {until_ms:d})"
-    baseline = f"SELECT {list_names(names)} FROM {quote_name(carry.view)}"
+    baseline = f"SELECT {list_names(names)} FROM ({baseline_select}\n)"
     matched = [*carry.identity]
     if carry.shape == "sessions":
         # Each part of a stored session gets the bounds of that. Only one part can have its last value.
@@ -64,7 +64,7 @@ def store_residuals(
     outputs = [_old(name) for name in names if name not in carry.merges]
     outputs += _list_residuals(carry, partial_columns or ())
     database.execute(
-        f"CREATE TEMP TABLE {result} AS SELECT {lacks} AS {LACKS_EVENTS}, {', '.join(outputs)}, {IS_FINAL} "
+        f"CREATE OR REPLACE TEMP TABLE {result} AS SELECT {lacks} AS {LACKS_EVENTS}, {', '.join(outputs)}, {IS_FINAL} "
         f"FROM {stored} AS old LEFT JOIN ({baseline}) AS base ON {pairs} WHERE {is_carried}"
     )
     return result
@@ -99,9 +99,8 @@ def _list_residuals(carry: Carry, partial_columns: Collection[str]) -> Iterator[
     for name, merge in carry.merges.items():
         residual = _old(name) if carry.shape == "latest" else _subtract(name, merge)
         otherwise = _old(name) if name in partial_columns and merge.kind == "keep" else "NULL"
-        yield f"(CASE WHEN {LACKS_EVENTS} THEN {residual} ELSE {otherwise} END)::{merge.type} AS {quote_name(name)}"
-        if merge.kind == "last" and carry.shape != "latest":
-            yield f"{_base(name)} AS {quote_name(BASELINE_PREFIX + name)}"
+        choices = f"WHEN {carry.is_closed(_old(END))} THEN {_old(name)} WHEN {LACKS_EVENTS} THEN {residual}"
+        yield f"(CASE {choices} ELSE {otherwise} END)::{merge.type} AS {quote_name(name)}"
 
 
 def _subtract(name: str, merge: Merge) -> str:
@@ -110,6 +109,8 @@ def _subtract(name: str, merge: Merge) -> str:
     if merge.kind in ("count", "sum"):
         # An infinite sum stays so, whereas the difference would be NaN.
         return f"CASE WHEN isfinite({old}) THEN {old} - coalesce({base}, 0) ELSE {old} END"
+    if merge.kind == "first" and merge.count:  # the filter may have passed none of the missing events
+        return f"CASE WHEN {_old(merge.count)} > coalesce({_base(merge.count)}, 0) THEN {old} END"
     if merge.kind not in ("mean", "stddev_samp", "stddev_pop"):
         return old
     count, base_count = _old(merge.count), _base(merge.count)

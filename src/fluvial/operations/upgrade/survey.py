@@ -13,6 +13,7 @@ from typing import Any
 
 from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.diagnostics.progress import ProgressUpdate, ReportProgress
+from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.formats.quoting import quote_name
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.groups import GroupProgress
@@ -21,22 +22,26 @@ from fluvial.deployment.changes import HarmlessLoss
 from fluvial.deployment.upgrade.pipelines import RULE_PREFIX
 from fluvial.operations.apply.planning.changes import Change, ChangePlan
 from fluvial.operations.audit.views.reference import ViewReference
+from fluvial.operations.upgrade import rollups
 from fluvial.operations.upgrade.events import Events, load_events, survey_events
+from fluvial.operations.upgrade.id_columns import find_id_columns
 from fluvial.operations.upgrade.leftovers import LATE_SUFFIX, Leftovers, name_lookup
 from fluvial.operations.upgrade.merges import MergeFinder
 from fluvial.operations.upgrade.old_rows import OldRows, define_columns, load_old_rows, load_versions
 from fluvial.operations.upgrade.residuals import IS_FINAL, LACKS_EVENTS, store_residuals
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
+from fluvial.stream_apps.declare.pipelines.translation.relations import Field
 from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.upgrade import GENERATED_FILE
 from fluvial.stream_apps.plan.upgrade.carried_rows import (
-    BASELINE_PREFIX,
     END,
     START,
     Carry,
+    Cutoff,
+    apply_cutoff,
     list_names,
     merge_carried_rows,
 )
@@ -55,6 +60,8 @@ _MARKER_OFFSETS = 4
 _DRAINING = (
     "the last rows of the former release: run its `fluvial run --until-caught-up`. --incomplete does without them"
 )
+# The last column of the primary key of a carried table whose rows have ids in their values.
+_HAS_IDS = "has_carried_ids"
 _HEADER = "-- `fluvial apply` has generated these tables for the rows of the pipelines of an earlier release.\n"
 
 
@@ -74,7 +81,7 @@ class Survey:
 
     settings: Settings
     catalog: Catalog
-    found: Leftovers
+    leftovers: Leftovers
     session: Any
     registry: Registry
     database: Any
@@ -93,23 +100,30 @@ class Survey:
         # By the name of a view: the columns that miss deleted events, although its rows are carried.
         self._partial_columns: dict[str, set[str]] = {}
         self._carried_views: list[str] = []
-        self._generation = max([self.settings.worker.generation, *(state.generation for state in self.found.states)])
+        # Those of them that have got a table of carried rows.
+        self._carrying_views: set[str] = set()
+        self._old_rows: dict[str, OldRows] = {}
+        self._generation = max(
+            [self.settings.worker.generation, *(state.generation for state in self.leftovers.states)]
+        )
 
     def plan(self) -> ConversionPlan:
         """Return the plan."""
-        found = self.found
-        changes = [self._plan_lookup(topic) for topic in found.lookups]
-        views = [view for view in self.catalog.views if view.name in found.successors]
+        leftovers = self.leftovers
+        changes = [self._plan_lookup(topic) for topic in leftovers.lookups]
+        views = [view for view in self.catalog.views if view.name in leftovers.successors]
         changes += [self._plan_view(view) for view in sorted(views, key=lambda view: len(view.upstream))]
-        ended_names = sorted(found.owners.intersection(found.filled_names).difference(found.successors))
+        ended_names = sorted(leftovers.owners.intersection(leftovers.filled_names).difference(leftovers.successors))
         changes += map(_plan_ending, ended_names)
-        rules = {state.name.removeprefix(RULE_PREFIX) for state in found.states if state.name.startswith(RULE_PREFIX)}
+        rules = {
+            state.name.removeprefix(RULE_PREFIX) for state in leftovers.states if state.name.startswith(RULE_PREFIX)
+        }
         alert_views = [view for view in self.catalog.views if view.declared.alert and view.declared.rule_name in rules]
         changes += [
             Change(view.name, "convert", 0, effects=("continue the alerts of its rule",)) for view in alert_views
         ]
-        owners = {*found.owners, *found.successors, *(view.name for view in alert_views)}
-        generation = 1 + max(self._generation, *map(found.deployment.generation, owners or [""]))
+        owners = {*leftovers.owners, *leftovers.successors, *(view.name for view in alert_views)}
+        generation = 1 + max(self._generation, *map(leftovers.deployment.generation, owners or [""]))
         has_all_events = not (self._carried_views or ended_names)
         obsolete_topics, notes = self._plan_topics(has_all_events=has_all_events)
         effects = [f"delete the topics {', '.join(obsolete_topics)}"] if obsolete_topics else []
@@ -125,7 +139,7 @@ class Survey:
         )
         notes += [
             f"No view is named {name}, so that Cassandra table stays as it is. Only CQL can read it."
-            for name in sorted(set(found.filled_names).difference(found.successors, ended_names))
+            for name in sorted(set(leftovers.filled_names).difference(leftovers.successors, ended_names))
         ]
         earlier_sql = next(
             (one.sql.text for one in self.catalog.declarations if one.sql and one.sql.file == GENERATED_FILE), ""
@@ -135,11 +149,11 @@ class Survey:
             "copying",
             sql="\n".join([earlier_sql or _HEADER, *self._statements]) if self._statements else earlier_sql,
             copy_topics=list(map(self.settings.kafka.topic, self._generated_names)),
-            views=found.successors,
+            views=leftovers.successors,
             tables=sorted({*self._selects, *(name for view in readers for name in view.tables)}),
             generations=dict.fromkeys(sorted(owners), generation),
             checkpoint_topics=sorted(
-                {one.topic for one in found.states} - {one.topic for one in found.states if one.has_neighbours}
+                {one.topic for one in leftovers.states} - {one.topic for one in leftovers.states if one.has_neighbours}
             ),
             obsolete_topics=obsolete_topics,
         )
@@ -148,15 +162,15 @@ class Survey:
 
     def _list_needs(self) -> Iterator[str]:
         for group in (self.settings.worker.group, self.settings.sink.group):
-            if not self.found.is_upgraded and self._admin.describe_group(group).members:
+            if not self.leftovers.is_upgraded and self._admin.describe_group(group).members:
                 yield f"the end of all services in the group {group}: stop them"
         if self.settings.worker.pipelines:
             yield "all tables and views: leave out worker.pipelines"
 
     def _plan_topics(self, *, has_all_events: bool) -> tuple[list[str], list[str]]:
         """Return the topics that have nothing of their own, and notes on the others."""
-        copy_topics = set(map(self.settings.kafka.topic, self.found.copy_topics))
-        late_topics = {state.topic + LATE_SUFFIX for state in self.found.states}
+        copy_topics = set(map(self.settings.kafka.topic, self.leftovers.copy_topics))
+        late_topics = {state.topic + LATE_SUFFIX for state in self.leftovers.states}
         logs = read_logs(self.settings, (copy_topics | late_topics) - {topic.name for topic in self.catalog.topics})
         obsolete = [
             topic
@@ -177,7 +191,7 @@ class Survey:
                 name, "convert", 0, ("it is a lookup, and no changing table has its name",), (keeping_effect,)
             )
         self._selects[name] = load_versions(
-            self.database, self.settings, self.registry, topic, self.found.lookups[topic], table
+            self.database, self.settings, self.registry, topic, self.leftovers.lookups[topic], table
         )
         effect = f"copy {count_of(self._count(self._selects[name]), 'version')} into table {name}"
         return Change(name, "convert", 0, ("it is a lookup",), (effect, keeping_effect))
@@ -186,21 +200,22 @@ class Survey:
         change = Change(
             view.name, "convert", 0, ("it is a pipeline",), ("replace its Cassandra table and its result topic",)
         )
-        if view.name not in self.found.tables:
+        if view.name not in self.leftovers.tables:
             return change
         self.report(ProgressUpdate(view.name, "reading its rows"))
-        old = load_old_rows(self.database, self.session, self.settings.cassandra.keyspace, self.found.tables[view.name])
+        old = self._load_old_rows(view.name)
         if old.count:
             [(generation,)] = self.database.execute(f"SELECT coalesce(max(generation), 0) FROM {old.table}").fetchall()
             self._generation = max(self._generation, generation)
             history = self._name_table(view.name, "history")
-            self._add_table(history, dict(old.types), old.primary_key, f"FROM {old.table}")
+            ids = find_id_columns(view, old.types, old.key)
+            self._add_table(history, ids.stored_types, old.primary_key, ids.add_lists(f"FROM {old.table}"))
             effects = (f"copy its {count_of(old.count, 'row')} with all columns into table {history}", *change.effects)
             change = replace(
                 change, effects=effects, losses=(HarmlessLoss("its rows in Cassandra until they are written again"),)
             )
         times = [events.lacking_until_ms for events in self._list_events(view) if events.lacking_until_ms is not None]
-        times += [self.settings.clients.now_ms()] if self.found.has_lost_log(view.name) else []
+        times += [self.settings.clients.now_ms()] if self.leftovers.has_lost_log(view.name) else []
         change = (
             self._plan_carry(view, old, max(times), change)
             if times
@@ -208,6 +223,12 @@ class Survey:
         )
         self.report(ProgressUpdate.finished(view.name, "planned"))
         return change
+
+    def _load_old_rows(self, name: str) -> OldRows:
+        if name not in self._old_rows:
+            keyspace = self.settings.cassandra.keyspace
+            self._old_rows[name] = load_old_rows(self.database, self.session, keyspace, self.leftovers.tables[name])
+        return self._old_rows[name]
 
     def _plan_carry(self, view: PlannedView, old: OldRows, until_ms: int, change: Change) -> Change:
         types = {column.name: column.type for column in view.columns}
@@ -220,20 +241,13 @@ class Survey:
         self.report(ProgressUpdate(view.name, "comparing its rows with the remaining events"))
         self._define(view)
         partial_columns = self._find_partial_columns(view)
-        residuals = store_residuals(
-            self.database,
-            carry,
-            old,
-            types,
-            until_ms,
-            partial_columns=partial_columns and partial_columns & carry.merges.keys(),
-        )
+        carry, residuals = self._compare_with_events(view, carry, old, until_ms, partial_columns)
         self._carried_views.append(view.name)
         gaps = {one.table.name: one.missing_records for one in self._list_events(view) if one.missing_records}
         self._statements.append(describe_covered_gaps(view.name, gaps))
         self._partial_columns[view.name] = set(partial_columns or ())
         # After the upgrade, the former release cannot run any more, and the user has given up the open windows.
-        if not (self.accepts_incomplete or self.found.is_upgraded or self._is_drained(view, old, until_ms)):
+        if not (self.accepts_incomplete or self.leftovers.is_upgraded or self._is_drained(view, old, until_ms)):
             change = replace(change, needs=(_DRAINING,))
         if not (count := self._count(f"FROM {residuals}")):
             return _add(change, effects=["compute all rows again"])
@@ -247,6 +261,62 @@ class Survey:
         return _add(
             change, effects=effects, losses=list(self._list_inexact_values(view, carry, residuals, partial_columns))
         )
+
+    def _compare_with_events(
+        self, view: PlannedView, carry: Carry, old: OldRows, until_ms: int, partial_columns: set[str] | None
+    ) -> tuple[Carry, str]:
+        """Return the carry with its cutoff, and the name of a table with its rows.
+
+        The first comparison shows which rows lack events. The cutoff follows from these, and changes what is carried.
+        """
+        select = view.declared.select
+        if self._completes_hashtag_hours(view):
+            old = rollups.add_open_minutes(self.database, old, self._load_old_rows(rollups.HASHTAG_MINUTES))
+        elif sources := self._list_computed_sources(view):
+            select = rollups.leave_out_open_windows(select, {name: self._load_old_rows(name) for name in sources})
+        types = {column.name: column.type for column in view.columns}
+        partial_merges = partial_columns and partial_columns & carry.merges.keys()
+        residuals = store_residuals(self.database, carry, old, types, until_ms, select, partial_columns=partial_merges)
+        if cutoff := self._choose_cutoff(view, carry, residuals, reads_events=partial_columns is None):
+            carry = replace(carry, cutoff=cutoff)
+            select = apply_cutoff(select, cutoff, self._list_other_views(view))
+            store_residuals(self.database, carry, old, types, until_ms, select, partial_columns=partial_merges)
+        return carry, residuals
+
+    def _completes_hashtag_hours(self, view: PlannedView) -> bool:
+        is_shipped = view.name == rollups.HASHTAG_HOURS and "social_posts" in view.tables
+        return is_shipped and rollups.HASHTAG_MINUTES in self.leftovers.tables
+
+    def _list_computed_sources(self, view: PlannedView) -> list[str]:
+        return [name for name in rollups.list_computed_sources(view.declared.select) if name in self.leftovers.tables]
+
+    def _list_other_views(self, view: PlannedView) -> list[View]:
+        return [one for one in view.upstream if one.name not in self._carrying_views]
+
+    def _choose_cutoff(self, view: PlannedView, carry: Carry, residuals: str, *, reads_events: bool) -> Cutoff | None:
+        """Return None if late events need no care: repetitions count by definition, and no column depends on their order."""
+        events = [one for one in self._list_events(view) if any(one.read_offsets)]
+        has_identity = any(one.table.identity for one in events)
+        has_order = any(merge.kind in ("first", "last") for merge in carry.merges.values())
+        lacking_rows = f"FROM {residuals} WHERE {LACKS_EVENTS}"
+        if carry.shape == "latest" or not (has_identity or has_order) or not self._count(lacking_rows):
+            return None
+        times_ms = [one.newest_missing_ms for one in events if one.newest_missing_ms is not None]
+        now_ms = self.settings.clients.now_ms()
+        cutoff = Cutoff(now_ms if self.leftovers.has_lost_log(view.name) else max(times_ms, default=now_ms))
+        is_closed = replace(carry, cutoff=cutoff).is_closed(END)
+        [(since_ms,)] = self.database.execute(
+            f"SELECT epoch_ms(min({START})) {lacking_rows} AND NOT ({is_closed})"
+        ).fetchall()
+        if since_ms is None or not reads_events:
+            return cutoff
+        times = {
+            one.table.name: Field.from_column(column).instant
+            for one in events
+            for column in one.table.columns
+            if column.name == one.table.time
+        }
+        return replace(cutoff, since_ms=since_ms, times=times)
 
     def _describe_carry(self, view: PlannedView, old: OldRows) -> Carry:
         select = view.declared.select
@@ -296,15 +366,26 @@ class Survey:
             for column in view.columns
             if column.name in (*carry.key, START, END, *carry.merges)
         }
-        if carry.shape != "latest":
-            types |= {
-                BASELINE_PREFIX + name: merge.type for name, merge in carry.merges.items() if merge.kind == "last"
-            }
         select = f"SELECT {list_names(types)} FROM {residuals}"
+        primary_key = [*carry.key] if carry.shape == "latest" else [*carry.key, START]
+        ids = find_id_columns(view, types, carry.key)
+        id_values = {name for names in ids.by_field.values() for name in names}.difference(carry.key)
+        if id_values and carry.shape != "latest":
+            # An erasure removes whole rows. So these values get a row of their own, and the totals of others stay.
+            totals = list_names(name for name in types if name not in id_values)
+            values = list_names([*carry.key, START, END, *sorted(id_values)])
+            select = (
+                f"SELECT {totals}, false AS {_HAS_IDS} FROM {residuals} UNION ALL BY NAME "
+                f"SELECT {values}, true AS {_HAS_IDS} FROM {residuals}"
+            )
+            ids = replace(ids, types=types | {_HAS_IDS: "BOOLEAN"})
+            primary_key.append(_HAS_IDS)
+        carry = replace(carry, stored_names=ids.stored_names)
         self._statements.append(carry.as_comment())
-        self._add_table(carry.table, types, carry.key if carry.shape == "latest" else (*carry.key, START), select)
-        self.database.execute(f"CREATE TEMP VIEW {quote_name(carry.table)} AS {select}")
-        merged = merge_carried_rows(view.declared.select, carry)
+        self._add_table(carry.table, ids.stored_types, primary_key, ids.add_lists(select))
+        self.database.execute(f"CREATE TEMP VIEW {quote_name(carry.table)} AS {ids.add_lists(select)}")
+        merged = merge_carried_rows(view.declared.select, carry, self._list_other_views(view))
+        self._carrying_views.add(view.name)
         self.database.execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(view.name)} AS {merged}")
 
     def _list_inexact_values(
@@ -319,8 +400,11 @@ class Survey:
         windows = count_of(open_rows, "open window")
         if names := ", ".join(kept_names):
             yield from [f"the rest of {windows} in {names}: the stored values stay as they are"] if open_rows else []
-            yield HarmlessLoss(f"the effect of late events on {names} in those rows")
-        if open_rows and partial is None and self.found.is_rollup(view.name):
+        if carry.cutoff is not None:
+            yield _describe_cutoff(carry.cutoff)
+        elif names:
+            yield f"the effect of late events on {names} in those rows"
+        if open_rows and partial is None and self._misses_open_windows(view):
             yield f"what the open windows of its source would have added to {windows}"
         parts = list(walk(parse_query(view.declared.select)))
         has_neighbours = any(
@@ -330,13 +414,23 @@ class Survey:
         if partial is None and (has_neighbours or joins_streams):
             yield "what new events would have added together with deleted ones, such as the step from the last reading"
 
+    def _misses_open_windows(self, view: PlannedView) -> bool:
+        """Return whether a view that reads events lacks some that only the open windows of its pipeline's source had."""
+        if not self.leftovers.is_rollup(view.name) or self._completes_hashtag_hours(view):
+            return False
+        times_ms = [one.newest_missing_ms for one in self._list_events(view) if one.newest_missing_ms is not None]
+        newest_ms = max(times_ms, default=self.settings.clients.now_ms())
+        sources = list(map(self._load_old_rows, self._list_computed_sources(view)))
+        open_rows = (f"FROM {old.table} WHERE NOT final AND epoch_ms({START}) <= {newest_ms}" for old in sources)
+        return not sources or any(map(self._count, open_rows))
+
     def _is_drained(self, view: PlannedView, old: OldRows, until_ms: int) -> bool:
         """Return whether the stored rows have exactly the events before the workers' offsets.
 
         The end of a bounded run writes each open window, with the offset of the last record.
         """
         workers = self.settings.worker.group
-        rebuild = self.found.deployment.rebuilds.get(view.name)
+        rebuild = self.leftovers.deployment.rebuilds.get(view.name)
         sink_lag = self._progress.lag(self.settings.sink.group, [view.result_topic])
         if sink_lag or self._copy_lag or (rebuild is not None and rebuild.is_unfinished):
             return False
@@ -345,7 +439,7 @@ class Survey:
             for one in self._list_events(view)
         ):
             return False  # the rows of a stored table do not show which of them have come since
-        topics = {state.topic for state in self.found.states if state.name == view.name}
+        topics = {state.topic for state in self.leftovers.states if state.name == view.name}
         positions = self._progress.positions(workers, topics) if START in old.primary_key else []
         open_rows = f"FROM {old.table} WHERE NOT final AND epoch_ms({START}) <= {until_ms}"
         return not any(
@@ -357,14 +451,14 @@ class Survey:
 
     @cached_property
     def _copy_lag(self) -> int:
-        read_topics = {state.topic for state in self.found.states}
-        copy_topics = read_topics.intersection(map(self.settings.kafka.topic, self.found.copy_topics))
+        read_topics = {state.topic for state in self.leftovers.states}
+        copy_topics = read_topics.intersection(map(self.settings.kafka.topic, self.leftovers.copy_topics))
         positions = self._progress.read_stable_positions(self.settings.worker.group, copy_topics)
         return sum(max(at.lag - _MARKER_OFFSETS, 0) for at in positions)
 
     def _list_events(self, view: PlannedView) -> list[Events]:
         for name in view.tables.keys() - self._events.keys() - self._selects.keys():
-            topic_ids = {state.topic_id for state in self.found.states if state.topic == view.tables[name].topic}
+            topic_ids = {state.topic_id for state in self.leftovers.states if state.topic == view.tables[name].topic}
             self._events[name] = survey_events(self.settings, self.catalog, name, self._stored_tables, topic_ids)
         return [self._events[name] for name in view.tables if name in self._events]
 
@@ -417,6 +511,12 @@ class Survey:
 
     def _count(self, select: str) -> int:
         return int(self.database.execute(f"SELECT count(*) FROM ({select})").fetchall()[0][0])
+
+
+def _describe_cutoff(cutoff: Cutoff) -> str:
+    until = iso_from_ms(cutoff.until_ms)
+    everywhere = f", and in all rows from {iso_from_ms(cutoff.since_ms)} on" if cutoff.times else ""
+    return f"late events up to {until} in those rows{everywhere}: nothing tells whether they repeat or precede deleted ones"
 
 
 def _plan_ending(name: str) -> Change:

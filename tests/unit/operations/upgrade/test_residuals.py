@@ -12,7 +12,7 @@ from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.operations.upgrade.merges import MergeFinder
 from fluvial.operations.upgrade.old_rows import OldRows
 from fluvial.operations.upgrade.residuals import store_residuals
-from fluvial.stream_apps.plan.upgrade.carried_rows import Carry, merge_carried_rows
+from fluvial.stream_apps.plan.upgrade.carried_rows import Carry, Cutoff, apply_cutoff, merge_carried_rows
 from fluvial.stream_apps.plan.upgrade.lineage import trace_columns
 from fluvial.stream_apps.plan.views.database import open_database
 
@@ -20,7 +20,8 @@ START = datetime(2026, 1, 1, tzinfo=UTC)
 BOUNDS = ("k", "window_start", "window_end")
 STATISTICS = """
 count(*) AS n, count(v) AS measured, sum(v) AS total, avg(v) AS mean, stddev_pop(v) AS spread, stddev_samp(v) AS sample,
-min(v) AS least, max(v) AS peak, first(t ORDER BY t) AS began, last(t ORDER BY t) AS ended
+min(v) AS least, max(v) AS peak, first(t ORDER BY t) AS began, last(t ORDER BY t) AS ended,
+first(v ORDER BY t) FILTER (v IS NOT NULL) AS opening, last(v ORDER BY t) FILTER (v IS NOT NULL) AS closing
 """
 SELECTS = {
     "windows": f"SELECT k, window_start, window_end, {STATISTICS} FROM tumble(events, t, INTERVAL 1 HOUR) GROUP BY ALL",
@@ -38,6 +39,7 @@ def find_merges(select, types):
 @pytest.mark.parametrize("shape", SELECTS)
 @pytest.mark.parametrize("level", [20, 1_000_000])
 def test_view_with_carried_rows_equals_its_query_over_all_events(level, shape, seed):
+    """That holds although deleted events are sent again, and late events arrive between the remaining ones."""
     rng = random.Random(seed)
     events = [
         {
@@ -55,24 +57,32 @@ def test_view_with_carried_rows_equals_its_query_over_all_events(level, shape, s
         def set_events(rows):
             database.register("events", pa.Table.from_pylist(rows, pa.Table.from_pylist(events).schema))
 
-        set_events(events[:processed])
+        late = set(rng.sample(range(deleted, processed), (processed - deleted) // 2))
+        remaining = [events[number] for number in range(deleted, processed) if number not in late]
+        set_events(events[:deleted] + remaining)
         database.execute(f"CREATE TEMP TABLE old_rows AS SELECT *, false AS final FROM ({select})")
-        database.execute(f"CREATE TEMP VIEW result AS {select}")
-        relation = database.sql("FROM result")
+        relation = database.sql(select)
         types = dict(zip(relation.columns, map(str, relation.types), strict=True))
-        carry = Carry("result", "carried", shape, ["k"], list(types), find_merges(select, types))
-        set_events(events[deleted:processed])
+        start_ms = int(START.timestamp()) * 1000
+        open_minute = 0 if shape == "sessions" else (deleted - 1) // 60 * 60
+        cutoff = Cutoff(start_ms + (deleted - 1) * 60_000, start_ms + open_minute * 60_000, {"events": "t"})
+        cutoff = None if shape == "latest" else cutoff
+        carry = Carry("result", "carried", shape, ["k"], list(types), find_merges(select, types), cutoff)
+        set_events(remaining)
+        old_rows = OldRows("old_rows", types, (), 0)
+        baseline = apply_cutoff(select, cutoff, ())
         residuals = store_residuals(
-            database, carry, OldRows("old_rows", types, (), 0), types, 1 << 60, partial_columns=None
+            database, carry, old_rows, types, cutoff.until_ms if cutoff else 1 << 60, baseline, partial_columns=None
         )
         database.execute(f"CREATE TEMP VIEW carried AS FROM {residuals}")
 
-        for end in (processed, len(events)):
-            set_events(events[:end])
+        for fresh in (remaining, events[deleted:processed], events[deleted:]):
+            set_events(events[:deleted] + fresh)
             expected = list_rows(database.sql(select).to_arrow_table())
-            set_events(events[deleted:end])
-            actual = list_rows(database.sql(merge_carried_rows(select, carry)).to_arrow_table())
-            assert not compare_rows(expected, actual)
+            for repeated in ([], rng.sample(events[:deleted], 100)):
+                set_events(repeated + fresh)
+                actual = list_rows(database.sql(merge_carried_rows(select, carry)).to_arrow_table())
+                assert not compare_rows(expected, actual)
 
 
 @pytest.mark.parametrize(
@@ -84,6 +94,7 @@ def test_view_with_carried_rows_equals_its_query_over_all_events(level, shape, s
         "avg(if(k = 'a', t, NULL))",
         "first(v ORDER BY v)",
         "first(v ORDER BY t DESC)",
+        "first(v ORDER BY t) FILTER (v > 0)",
         "sum(v) + 1",
     ],
 )
