@@ -18,5 +18,4 @@ def test_tables_equal_sql_and_alerts_follow_from_them(cluster_settings: Settings
     outcome = ConvergenceTrial(SMALL, SEED, cluster_settings, tmp_path).run()
     print(outcome)
     assert outcome.violations == [], f"seed {SEED}"
-    # A rule only fires for the newest windows of a key, so the load decides which ones do.
-    assert any(outcome.seen["alerts"].values())
+    assert all(outcome.seen["alerts"].values())

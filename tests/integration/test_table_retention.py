@@ -3,7 +3,9 @@
 import pytest
 from confluent_kafka import TopicPartition
 
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.transport.admin import KafkaAdmin
+from fluvial.settings import Clients
 from support.view_deployments import deployed_views
 from support.waiting import until
 
@@ -43,12 +45,14 @@ def test_existing_topics_get_the_required_retention(cluster_settings, tmp_path, 
 
 
 @pytest.mark.extended
-def test_a_rebuild_reads_the_remaining_rows_of_a_shortened_topic(cluster_settings, tmp_path):
+def test_a_rebuild_reads_rows_that_are_older_than_the_retention_of_events(cluster_settings, tmp_path, monkeypatch):
     with deployed_views(cluster_settings, tmp_path, SQL) as views:
         for city in ("Ulm", "Rom"):
             views.publish("buyers", [{"buyer": buyer, "city": city} for buyer in "abcdef"])
         admin = KafkaAdmin.connect(views.settings.kafka)
         [deletion] = admin.client.delete_records([TopicPartition(views.settings.kafka.topic("buyers"), 0, 1)]).values()
         deletion.result(30)
+        read_clock = Clients.now_ms
+        monkeypatch.setattr(Clients, "now_ms", lambda clients: read_clock(clients) + 30 * DAY_MS)
         views.commands.run("apply", "--incomplete", "--yes")
         assert views.differences() == {}

@@ -31,6 +31,8 @@ STORED_COPIES = {
     "dearest_rides": {rides.RIDES: 3},
     "site_hour": {"iot.readings": 2},
 }
+# Changing tables whose keys stay the same, however often their rows change.
+STEADY_COMPONENTS = ("table:riders", "table:meters")
 # Of other views, for each event of their tables. Lists of hashtags, and the sketches of small windows, make the most rows.
 OTHER_COPIES = 10
 # For its results, and the removed rows in segments that are too small to merge.
@@ -105,3 +107,9 @@ def measure_state(
         yield in_megabytes(
             f"state of {name}", used_bytes, most_state_bytes(events, [copies[name.removeprefix(FORMER_PREFIX)]])
         )
+
+
+def divide_state(arrays: Sequence[StateArray]) -> tuple[int, int]:
+    """Return the bytes of the state that must level off, and of the state that may only grow in proportion to the events."""
+    steady_bytes = sum(array.bytes for array in arrays if array.component in STEADY_COMPONENTS)
+    return steady_bytes, sum(array.bytes for array in arrays) - steady_bytes

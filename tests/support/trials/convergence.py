@@ -5,12 +5,15 @@ A plain Kafka producer sends history in random order and with duplicates during 
 
 import asyncio
 import random
+import re
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
 from fluvial.base.cassandra import connected
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.operations.cluster import LocalCluster
@@ -24,6 +27,7 @@ from support.all_tables import (
     TOPICS,
     Event,
     expected_tables,
+    random_event,
     table_differences,
 )
 from support.commands import Commands, environment
@@ -50,6 +54,7 @@ DECLARATION = Declaration(alerts=(
     AlertRule("talkative", "author_sessions", Threshold(above=1.0), "count"),
 ))
 """
+RULE_NAMES = re.findall(r'AlertRule\("(\w+)"', RULES)
 
 
 @dataclass(frozen=True)
@@ -63,6 +68,20 @@ class Size:
     workers: int
     partitions: int
     converge_seconds: float
+
+
+def _breach_all_rules(producer: PlainProducer, rng: random.Random) -> None:
+    """Send three days of a sensor, an author and a hashtag, after which each of the `RULES` fires.
+
+    The random events cannot ensure that: a rule judges the newest final windows of a key, and some need earlier days.
+    """
+    first_ms = (time.time_ns() // 1_000_000 // DAY_MS - 4) * DAY_MS
+    for day, value in enumerate((20.0, 21.0, 40.0)):
+        for time_ms in range(first_ms + day * DAY_MS, first_ms + day * DAY_MS + day + 2):
+            reading = {"sensor_id": "sensor-hot", "site": "site-0", "metric": "temperature", "value": value}
+            producer.send("iot.readings", random_event(rng, "iot.readings", time_ms) | reading)
+            post = {"author_id": "author-loud", "network": "a", "hashtags": ["loud"]}
+            producer.send("social.posts", random_event(rng, "social.posts", time_ms) | post)
 
 
 class ConvergenceTrial(Trial):
@@ -130,6 +149,7 @@ class ConvergenceTrial(Trial):
     def _finish_sending(self, producer: PlainProducer) -> None:
         assert self.wait_until(lambda: not producer.has_history, START_SECONDS + self.size.seconds)
         self._store_buildings(BACKDATED_BUILDINGS)
+        _breach_all_rules(producer, self.rng)
         producer.stop()
         self._end_phase("sent")
 
@@ -212,7 +232,7 @@ class ConvergenceTrial(Trial):
         self.outcome.violations += [f"I8: {problem}" for problem in problems]
 
     def _alert_problems(self, views: ViewDeployment) -> list[str]:
-        """Check that each rule has an active alert for each row of its view."""
+        """Check that all `RULES` fire, and that each rule has an active alert for each row of its view."""
         stored = list(views.session.execute("SELECT rule, resolved_at FROM alerts"))
         self.outcome.seen["alerts"] = {
             rule: sum(alert.rule == rule for alert in stored) for rule in self.catalog.alert_sources
@@ -220,7 +240,7 @@ class ConvergenceTrial(Trial):
         problems = []
         for rule, view in self.catalog.alert_sources.items():
             active = sum(alert.rule == rule and alert.resolved_at is None for alert in stored)
-            if active != (rows := len(views.read(view))):
+            if active != (rows := len(views.read(view))) or (not rows and rule in RULE_NAMES):
                 problems.append(f"{rule} has {active} active alerts, but {view} has {rows} rows")
         return problems
 

@@ -141,6 +141,9 @@ class EnduranceTrial(LongTrial):
             self._share, {"arrays": arrays, "events": {topic: len(sent) for topic, sent in events.items()}}
         )
         self.levels.add_usages(self._share, ceilings.measure_state(arrays, events, ceilings.count_copies(self.catalog)))
+        steady_bytes, growing_bytes = ceilings.divide_state(arrays)
+        self.levels.add(self._share, "steady state", "MB of state", steady_bytes / ceilings.MB)
+        self.levels.add(self._share, "growing state", "bytes per event", growing_bytes / max(event_count, 1))
 
     def _find_disk_ceiling(self) -> float:
         # Either worker may have all partitions.

@@ -14,7 +14,7 @@ from support.trials.ceilings import Usage
 PERIODS = (0.5, 0.7), (0.8, 1.0)
 TOLERATED_GROWTH = 0.1
 # By unit: growth that is no sign of a leak, however small the level is.
-TOLERATED_AMOUNTS = {"MB of memory": 10.0, "file descriptors": 10.0}
+TOLERATED_AMOUNTS = {"MB of memory": 10.0, "file descriptors": 10.0, "MB of state": 2.0, "bytes per event": 5.0}
 
 
 @dataclass(frozen=True)
