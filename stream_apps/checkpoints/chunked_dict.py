@@ -12,7 +12,7 @@ CHUNK_ITEMS = 1_000
 
 
 class ChunkedDict[K, V](MutableMapping[K, V]):
-    """Its values must be immutable. The order of its items does not survive a checkpoint."""
+    """A dict that checkpoints store in chunks. Its values must be immutable, and a checkpoint loses the order of its items."""
 
     def __init__(self, items: Iterable[tuple[K, V]] = ()) -> None:
         self._chunk_numbers: dict[K, int] = {}

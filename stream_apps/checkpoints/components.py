@@ -12,7 +12,7 @@ from fluvial.stream_apps.checkpoints.segments import SegmentStore
 
 # Only a later manifest says whose a chunk is. Beyond so many bytes, chunks are dropped, and the needed ones read again.
 MAX_BUFFERED_BYTES = 64 << 20
-# Of each partition: the two of its owner, and the two of a former owner.
+# Of each partition: the two of its owner, and the two of a previous owner.
 MAX_MANIFESTS = 4
 
 
@@ -46,7 +46,7 @@ class _Partition:
 
 
 class ComponentFollower:
-    """Blocking, and not thread-safe. Methods raise `CheckpointError`."""
+    """Keeps the newest checkpoints of one component. Its methods block, are not thread-safe, and raise `CheckpointError`."""
 
     def __init__(
         self, read: ReadTopic, segments: SegmentStore, name: str, topics: Sequence[str], generation: int

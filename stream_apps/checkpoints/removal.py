@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 GRACE_SECONDS = 300.0
 # How often a worker looks for files that are due.
 SWEEP_SECONDS = 30.0
-# How often it lists the storage, for the files that crashed and former owners have left.
+# How often it lists the storage, for the files that crashed and previous owners have left.
 SURVEY_SECONDS = 3_600.0
 # A bounded run may be shorter than the grace period. Under this key, it tells the next run since when files are unused.
 _NOTE_KEY = b"@unused|since"
@@ -75,7 +75,7 @@ class FileRemover:
         return self._links[partition]
 
     def request_survey(self, partition: int) -> None:
-        """Let the next sweep list the storage, because a former owner's candidates are unknown."""
+        """Let the next sweep list the storage, because a previous owner's candidates are unknown."""
         self._surveyed_at.pop(partition, None)
 
     async def purge(self, publisher: Publisher) -> list[str]:

@@ -4,7 +4,7 @@ In a stored snapshot, a directory takes their place. That is an ordinary array, 
 A load downloads none of them. Most segments of a large state are in `groups`, each with an array and a link of its own.
 
 Writers share files, so that a rebalance repeats no upload. A file exists as long as it has a link (`links`), or is in the list
-of its table (`table_lists`). The order of the checkpoint topic settles races between a partition's former and current owner:
+of its table (`table_lists`). The order of the checkpoint topic settles races between a partition's previous and current owner:
 
     upload     write a link, then the file
     adopt      write a link, then read the topic; if nothing else keeps the file by then, copy it under a new name
@@ -151,7 +151,7 @@ class SegmentStore:
 
     Attributes:
         keep: returns the segment of a file in a loaded checkpoint.
-        copies_foreign_files: whether the files of backups and former deployments are all copied at once, not over time.
+        copies_foreign_files: whether the files of backups and previous deployments are all copied at once, not over time.
         concurrent_batches: how many threads compress the files of a large checkpoint.
     """
 

@@ -66,7 +66,7 @@ def refuse_set_back_kafka(
 
 
 def refuse_lost_resize(set_back_topics: Iterable[str], deployment: DeploymentRecord) -> None:
-    """Raise `StorageError` if Kafka has forgotten a resize. The former tasks would publish versions that are too low."""
+    """Raise `StorageError` if Kafka has forgotten a resize. The replaced tasks would publish versions that are too low."""
     if topics := [remove_division_number(one) for one in set_back_topics if _is_of_later_division(one, deployment)]:
         raise StorageError(
             f"Kafka was set back to before a resize: storage.url has later rows of {', '.join(topics)}",

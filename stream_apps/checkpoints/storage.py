@@ -190,7 +190,7 @@ class FileStorage:
             self._client.delete(path)
 
     def is_versioned(self, path: str) -> bool:
-        """Return whether the store is known to keep a file after its deletion, as a former version."""
+        """Return whether the store is known to keep a file after its deletion, as a noncurrent version."""
         with self._translate_errors("read", path):
             return isinstance(self._client, VersioningClient) and self._client.is_versioned(path)
 

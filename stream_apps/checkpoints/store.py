@@ -1,6 +1,6 @@
 """Checkpoints in Kafka: a compacted topic of chunks and manifests, written in the background and read on assignment.
 
-A checkpoint is a cache of a function of the log, so any valid one can be used, even an old one or one of a former owner. Only
+A checkpoint is a cache of a function of the log, so any valid one can be used, even an old one or one of a previous owner. Only
 changed blocks are written. A manifest, written after all chunks are acknowledged, locates every block. Two manifests
 alternate, so that the previous one stays readable until the next is complete; then chunks that neither needs are deleted.
 
@@ -386,7 +386,7 @@ class CheckpointStore:
     def _list_tables(self, place: StateId, snapshot: Mapping[str, Any], manifest_offset: int) -> list[ListedTable]:
         if self.storage is None or place.is_seed:
             return []
-        # All divisions share the folders, and a worker of the former one may still write a checkpoint.
+        # All divisions share the folders, and a worker of the previous one may still write a checkpoint.
         version = format_version(place.generation + snapshot.get(DIVISION, 0), self._partitions, manifest_offset)
         return list_tables_of(snapshot, place.topic, place.partition, version)
 
@@ -405,22 +405,22 @@ class CheckpointStore:
             drop_lists(self.storage, name, first_partition)
 
     def check_storage(self) -> None:
-        """See `require_same_storage` and `require_current_storage`."""
+        """Refuse a storage that is not the one of this deployment, or that has been set back to an older copy."""
         require_same_storage(self.storage, self._read)
         self.refuse_outdated_storage()
 
     def refuse_outdated_storage(self) -> None:
-        """See `require_current_storage`."""
+        """Refuse a storage that has been set back to an older copy; see `require_current_storage`."""
         if self.storage is not None:
             require_current_storage(self.storage, self._read)
 
     async def adopt_storage(self, publisher: Publisher) -> None:
-        """See `StampWriter.adopt`."""
+        """Accept the storage as it is now, although it is outdated; see `StampWriter.adopt`."""
         if self._stamps is not None:
             await self._stamps.adopt(publisher)
 
     async def register_storage(self, publisher: Publisher) -> None:
-        """See `register_storage`. Only the first call contacts a server."""
+        """Record in Kafka which storage the deployment uses. Only the first call contacts a server."""
         if self.storage is not None and not self.storage.was_marked:
             token = f"{self._rng.getrandbits(64):016x}"
             await register_storage(self.storage, self._read, publisher, self.topic, token)
@@ -471,18 +471,18 @@ class CheckpointStore:
             group = {}
             size = 0
             while left and size < LOADED_BYTES:
-                found = left.popleft()
-                group[found.place] = found
-                size += max((m.manifest.array_bytes() for m in found.manifests.values()), default=0)
+                next_checkpoints = left.popleft()
+                group[next_checkpoints.place] = next_checkpoints
+                size += max((m.manifest.array_bytes() for m in next_checkpoints.manifests.values()), default=0)
             yield self._load(at, group)
 
     def _load(
-        self, at: Mapping[StateId, int], found: Mapping[StateId, StoredCheckpoints]
+        self, at: Mapping[StateId, int], by_place: Mapping[StateId, StoredCheckpoints]
     ) -> dict[StateId, dict[str, Any] | None]:
-        found, chosen = self._read_newest(at, found)
-        for place in found:
+        by_place, chosen = self._read_newest(at, by_place)
+        for place in by_place:
             line = self._lines[place] = self._new_line(place)
-            line.loaded_through = max(found[place].keys.values(), default=-1)
+            line.loaded_through = max(by_place[place].keys.values(), default=-1)
             self.remover.request_survey(at[place])
             if place in chosen:
                 line.previous_keys = chosen[place].keys
@@ -491,12 +491,12 @@ class CheckpointStore:
                 # Its writer may have ended before the lists, and an idle partition gets no further checkpoint.
                 tables = {**snapshot, "components": replace_segments(select_tables(snapshot["components"]))}
                 line.lists.pending = self._list_tables(place, tables, chosen[place].manifest_offset)
-        return {place: chosen[place].snapshot if place in chosen else None for place in found}
+        return {place: chosen[place].snapshot if place in chosen else None for place in by_place}
 
     def _read_newest(
         self, at: Mapping[StateId, int], scanned: Mapping[StateId, StoredCheckpoints]
     ) -> tuple[dict[StateId, StoredCheckpoints], dict[StateId, LoadedCheckpoint]]:
-        """Return the last scan of each place, and its snapshot. A former owner may replace a checkpoint while it is read."""
+        """Return the last scan of each place, and its snapshot. A previous owner may replace a checkpoint while it is read."""
         stored = dict(scanned)
         loaded: dict[StateId, LoadedCheckpoint] = {}
         for _ in range(MAX_ATTEMPTS):

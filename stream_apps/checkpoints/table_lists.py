@@ -8,7 +8,7 @@ yet are in it twice: as the arrays of the checkpoint, and as a Parquet file for 
     _groups/NAME.json                 hundreds of files of a large table, for all lists that have these
 
 Within a generation, workers never replace a list: the one with the greatest name counts. The version follows from the offset of
-the checkpoint's manifest, so a former owner cannot set a table back, however late its upload arrives.
+the checkpoint's manifest, so a previous owner cannot set a table back, however late its upload arrives.
 """
 
 import json
@@ -342,9 +342,9 @@ def _list_needed_paths(
     storage: FileStorage, folder: str, known_groups: KnownGroups, document: Mapping[str, Any], version: str
 ) -> tuple[str, list[frozenset[str]]]:
     """Return the version of a list, the paths of its single files, and those of each group."""
-    former_groups = known_groups.get(folder, {})
+    previous_groups = known_groups.get(folder, {})
     groups = known_groups[folder] = {
-        name: former_groups.get(name) or _read_group(storage, folder, name, checksum, size_bytes).linked_names
+        name: previous_groups.get(name) or _read_group(storage, folder, name, checksum, size_bytes).linked_names
         for name, checksum, size_bytes in document.get("groups", {}).values()
     }
     single_paths = frozenset(f"{folder}/{name}" for name, *_ in document["segments"].values())

@@ -154,7 +154,7 @@ def test_state_that_does_not_fit_the_log_is_stale(shop):
         (replace(table, component=table.component | {"next_offset": 0}), "which Kafka has deleted"),
         (replace(table, component=table.component | {"next_offset": 10**6}), "its topic has lost records"),
         (replace(table, component=table.component | {"generation": -1}), "being rebuilt"),
-        (replace(table, topic_id="former"), "a former topic"),
+        (replace(table, topic_id="former"), "a replaced topic"),
     ):
         lag = progress.find_lag(partition, state)
         assert lag.is_stale

@@ -154,7 +154,7 @@ def test_erasure_reaches_a_replaced_table_and_a_snapshot_that_is_being_taken(vie
     def capture_before_erasure(*arguments):
         monkeypatch.undo()
         snapshot = capture.capture_snapshot(*arguments)
-        assert "former table orders" in views.commands.run("erase", "--key", "customer=a", "--yes").out
+        assert "replaced table orders" in views.commands.run("erase", "--key", "customer=a", "--yes").out
         return snapshot
 
     apply(views, NOTES)

@@ -19,7 +19,7 @@ from fluvial.serving.sql import Database, Options, Permissions
 from fluvial.serving.sql.views import key_search, saved_scans, view_reader, workloads
 from fluvial.serving.sql.views.key_index import KeyIndex
 from fluvial.stream_apps.checkpoints.opening import open_storage
-from fluvial.stream_apps.views.saved import current, saving, schedule
+from fluvial.stream_apps.views.saved import current, saving, task
 from fluvial.stream_apps.views.saved.current import CurrentRows
 from fluvial.stream_apps.views.saved.folder import ViewFolder, list_required_views
 from fluvial.stream_apps.views.scheduling import expiry_pacing
@@ -160,11 +160,11 @@ def test_saved_rows_equal_cassandra(cluster_settings, tmp_path, monkeypatch, see
         change_rows(views, rng, 150)
         assert [path.name for path in folder.glob("*/*/views/*")] == ["days"], "a backfill saves only what it must"
         storage = open_storage(views.settings, KafkaAdmin.connect(views.settings.kafka))
-        assert set(schedule.list_due_views(views.settings, storage, views.catalog.views, 1)) == VIEWS - {"days"}
+        assert set(task.list_due_views(views.settings, storage, views.catalog.views, 1)) == VIEWS - {"days"}
         readers.compare()
 
         # Readers save a long tail, and workers an old one. A short one stays in memory.
-        for limits, name, changes in ((view_reader, "MAX_TAIL_RECORDS", 30), (schedule, "MAX_UNSAVED_MS", 10)):
+        for limits, name, changes in ((view_reader, "MAX_TAIL_RECORDS", 30), (task, "MAX_UNSAVED_MS", 10)):
             with monkeypatch.context() as patch:
                 patch.setattr(limits, name, 0)
                 change_rows(views, rng, changes)

@@ -128,7 +128,7 @@ class LostCassandra(SqlDeployment):
         erasure.erase()
         wait_for_views(self.settings, self.catalog, erasure.awaited_steps, no_report)
         erasure.finish()
-        erasure.remove_former_files()
+        erasure.remove_replaced_files()
 
     def _list_saved_customers(self, view):
         paths = [path for path in self.store.files if f"/views/{view}/" in path and path.endswith(".parquet")]

@@ -119,10 +119,10 @@ def _find_and_erase(
         erasure = Erasure(settings, catalog, request.field, request.values, archives, snapshots.types.values())
         if request.file:
             request.file.require_types(erasure.column_types)
-        found = erasure.find(report)
-        found += snapshots.find(erasure.marked_tables, erasure.scope)
-    if found:
-        typer.echo(columns(("PLACE", "STORED", "COUNT"), [(f.place, f.what, f"{f.count:,}") for f in found]))
+        stored = erasure.find(report)
+        stored += snapshots.find(erasure.marked_tables, erasure.scope)
+    if stored:
+        typer.echo(columns(("PLACE", "STORED", "COUNT"), [(f.place, f.what, f"{f.count:,}") for f in stored]))
     else:
         typer.echo(f"Nothing is stored under {request.describe()} that can be erased.", err=True)
     if request.file:
@@ -137,7 +137,7 @@ def _find_and_erase(
         )
     if erasure.awaited_views:
         typer.echo("Live streams and archives of these views lose the older versions of all rows.")
-    has_work = found or erasure.may_be_unfinished or erasure.awaited_steps
+    has_work = stored or erasure.may_be_unfinished or erasure.awaited_steps
     for line in snapshots.describe() if has_work else ():
         typer.echo(line)
     if dry_run:
@@ -148,9 +148,9 @@ def _find_and_erase(
         _require_finished(remains)
         return
     # If Kafka has only erased records of the id, this completes an erasure that was confirmed earlier.
-    is_confirmed = yes or (erasure.may_be_unfinished and not found and not snapshots.removes_kept_snapshots)
+    is_confirmed = yes or (erasure.may_be_unfinished and not stored and not snapshots.removes_kept_snapshots)
     if not is_confirmed:
-        question = "Delete all of this?" if found else "Older rows and files may have the id. Delete that history?"
+        question = "Delete all of this?" if stored else "Older rows and files may have the id. Delete that history?"
         confirm(f"{question} It cannot be restored.")
     with show_progress() as report:
         snapshots.outdate()
@@ -159,12 +159,12 @@ def _find_and_erase(
             wait_for_views(settings, catalog, erasure.awaited_steps, report)
         left = erasure.finish()
         snapshots.outdate()  # further snapshots may have been taken meanwhile
-        delayed = erasure.remove_former_files()
+        delayed = erasure.remove_replaced_files()
         delayed += snapshots.finish()
     for remaining in delayed:
         typer.echo(f"\nThe id may also remain in {remaining.place}, until {remaining.until}.")
     _require_finished([*remains, *delayed])
-    if not found:
+    if not stored:
         return
     typer.echo("\nErased, except in the places that are listed above.")
     for line in snapshots.advise_on_backups() if catalog.tables else ():

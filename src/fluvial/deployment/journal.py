@@ -10,7 +10,7 @@ from typing import Any
 from fluvial.base.formats.division import Division
 from fluvial.base.transport.admin import count_partitions
 from fluvial.base.transport.deployment import open_worker_records
-from fluvial.deployment.upgrade.journals import add_former_operation, end_former_records
+from fluvial.deployment.upgrade.journals import add_legacy_operation, end_legacy_records
 from fluvial.settings import Settings
 
 APPLY_COMMAND = "fluvial apply"
@@ -81,8 +81,8 @@ class Journal:
         self._topic = open_worker_records(settings)
         records = list(self._topic.read_all())
         self._has_topic = bool(records)
-        self._former_records = end_former_records(records)
-        entry = add_former_operation(dict(records).get(_KEY), records)
+        self._former_records = end_legacy_records(records)
+        entry = add_legacy_operation(dict(records).get(_KEY), records)
         self.operation = _decode(entry) if entry else None
 
     def find_division(self, seal: int) -> Division | None:

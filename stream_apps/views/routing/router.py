@@ -222,7 +222,7 @@ class Router:
         known.append(route.history.router_start)
         task_places = partitions_of({route.table.task_topic: route.table.division.tasks})
         if not any(self._admin.end_offsets(task_places).values()) and not route.history.origin_offsets:
-            known = []  # the commits may be those for a former topic of that name
+            known = []  # the commits may be those for a replaced topic of that name
         elif (_unite(known, len(positions))[: len(positions)] < log_starts).any() or not any(known):
             known.append(read_stored_offsets(route.settings, route.table, generation))
         offsets = _unite(known, len(positions))

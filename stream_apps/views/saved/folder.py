@@ -192,7 +192,7 @@ class ViewFolder:
             self.commit(self.version + 1, self.saved)
 
     def copy_from(self, source: SavedView) -> None:
-        """Replace all rows, at once. The files get new names, because their former ones may be due for removal."""
+        """Replace all rows, at once. The files get new names, because their previous ones may be due for removal."""
         self.is_optional = False
         version = self.rewrite_version
         copies = {
@@ -203,7 +203,7 @@ class ViewFolder:
         self.commit(version, replace(source.rows, runs=runs))
 
     def drop(self) -> None:
-        """Release all files. An empty list stays, so that no delayed worker continues the former one."""
+        """Release all files. An empty list stays, so that no delayed worker continues the previous one."""
         if self.version:
             self.commit(self.rewrite_version, None)
             self.delete_unfinished()
@@ -251,7 +251,7 @@ def list_saved_views(storage: FileStorage | None) -> list[str]:
 
 
 def list_required_views(storage: FileStorage | None) -> list[str]:
-    """Return the same without those whose rows are optional. Blocking."""
+    """Return the views with saved rows, except for those whose rows only scans need. Blocking."""
     return [view for view in list_saved_views(storage) if storage and not ViewFolder(storage, view).is_optional]
 
 

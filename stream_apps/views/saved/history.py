@@ -125,11 +125,11 @@ class RowHistory:
                 has_layout = np.isin(schema_ids, fitting_ids)
                 is_upsert = ~is_deletion(records)
                 is_in_range = records.offset < ranges[batch.partition][1]
-                is_former = versions < version_of(self.saved.generation, 0)
-                if self.is_settled and not self.gap and (is_in_range & ~is_former & ~has_layout).any():
+                is_replaced = versions < version_of(self.saved.generation, 0)
+                if self.is_settled and not self.gap and (is_in_range & ~is_replaced & ~has_layout).any():
                     raise StorageError(f"{self.topic} has rows of another declaration of the view", hint=APPLY_HINT)
                 # An erased deletion is still needed if its row is saved.
-                is_skipped = is_upsert & (is_former | erased.contains(records))
+                is_skipped = is_upsert & (is_replaced | erased.contains(records))
                 if len(rows := np.flatnonzero(is_in_range & has_layout & ~is_skipped)):
                     add(decode_entries(layout, decoder, select_records(records, rows)))
 
@@ -230,7 +230,7 @@ def _read_newest_layout(settings: Settings, view: str, log: Log, generation: int
     with open_registry(settings.registry) as registry, suppress(UnknownSchemaError):
         version_reader = _VersionReader(view, registry)
         versions, schema_ids = version_reader.read(records)
-        # A rebuild deletes the former rows with its own schema.
+        # A rebuild deletes the replaced rows with its own schema.
         if versions.max() >= last_version(generation - 1):
             return version_reader.find_layout(int(schema_ids[versions.argmax()]))
     return None

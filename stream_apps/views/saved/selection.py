@@ -30,7 +30,7 @@ def list_views_with_horizon(manifests: Iterable[Manifest]) -> set[str]:
 
 
 def list_expiring_views(checkpoint: Mapping[str, Any]) -> list[str]:
-    """Return the same for the values of one checkpoint."""
+    """Return the views that have expiring events, according to the values of one checkpoint."""
     components = checkpoint["components"].values()
     if not any(component.get("history", {}).get("horizon_ms") for component in components):
         return []

@@ -157,7 +157,7 @@ class OperatedViews(SqlDeployment):
             erasure.erase()
             wait_for_views(self.settings, self.catalog, erasure.awaited_steps, no_report)
             erasure.finish()
-            erasure.remove_former_files()
+            erasure.remove_replaced_files()
 
         name = self._choices.choice(self._shop.customer_names)
         async with self._traffic:

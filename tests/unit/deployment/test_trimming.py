@@ -131,7 +131,7 @@ CHECKPOINTS = {
     "none": ([], 0),
     "incomplete": ([checkpoints_at()], 0),
     "removed view": ([checkpoints_at({"table:meters": 70, "removed": 30})], 70),
-    "of a former topic": ([checkpoints_at({"table:meters": 90}, topic_id="former")], 0),
+    "of a replaced topic": ([checkpoints_at({"table:meters": 90}, topic_id="former")], 0),
     "of a former generation": ([checkpoints_at(generation=1), checkpoints_at({"table:meters": 90})], 0),
 }
 

@@ -81,12 +81,12 @@ async def compare_with_log(
         TransportError: Kafka does not answer.
     """
     storage = storage_at(directory)
-    found = {topic: Comparison(topic) for topic in topics}
-    counts = await asyncio.to_thread(partition_counts, kafka, set(found))
-    erased = await asyncio.to_thread(read_erased, kafka, list(found))
-    outdated = await asyncio.to_thread(read_outdated, kafka, list(found))
+    comparisons = {topic: Comparison(topic) for topic in topics}
+    counts = await asyncio.to_thread(partition_counts, kafka, set(comparisons))
+    erased = await asyncio.to_thread(read_erased, kafka, list(comparisons))
+    outdated = await asyncio.to_thread(read_outdated, kafka, list(comparisons))
     places = selected_partitions(counts, partitions)
-    async with open_log_reader(kafka, found) as reader:
+    async with open_log_reader(kafka, comparisons) as reader:
         bounds = await reader.bounds(places)
         ranges: dict[str, dict[int, tuple[int, int]]] = {topic: {} for topic in topics}
         for place in places:
@@ -94,7 +94,7 @@ async def compare_with_log(
             files = await asyncio.to_thread(archived_files, storage, *place)
             await asyncio.to_thread(check_chain, files, *place)
             archived = files[-1].next if files else first
-            to = found[place[0]]
+            to = comparisons[place[0]]
             to.waiting += max(end - max(archived, first), 0)
             if not first <= archived <= end:
                 to.differences.append(
@@ -104,7 +104,7 @@ async def compare_with_log(
             end = min(archived, end)
             if start < end:
                 ranges[place[0]][place[1]] = start, end
-        for topic, comparison in found.items():
+        for topic, comparison in comparisons.items():
             rows = {at: _ArchivedRows(storage, (topic, at), *offsets) for at, offsets in ranges[topic].items()}
             async for batch in read_batches(reader, topic, ranges[topic]):
                 if batch.partition not in rows:
@@ -116,22 +116,22 @@ async def compare_with_log(
                     comparison.differences.append(difference)
                     del rows[batch.partition]
                 report(ProgressUpdate(topic, f"{comparison.equal:,} equal records"))
-    return list(found.values())
+    return list(comparisons.values())
 
 
 def _compare(to: Comparison, rows: _ArchivedRows, log: RecordColumns, end: int) -> str:
     """Count the records of a batch below ``end``. Return a description of the first difference, empty if there is none."""
     archived = rows.until(end)
-    wanted = pa.Table.from_batches([_comparable(log)], _SCHEMA)
-    wanted = wanted.slice(0, int(np.searchsorted(_offsets(wanted), end)))
-    have, want = _offsets(archived), _offsets(wanted)
+    logged_rows = pa.Table.from_batches([_comparable(log)], _SCHEMA)
+    logged_rows = logged_rows.slice(0, int(np.searchsorted(_offsets(logged_rows), end)))
+    have, want = _offsets(archived), _offsets(logged_rows)
     where = f"{log.topic}[{log.partition}]"
     missing = want[~np.isin(want, have)]
     if len(missing):
         return f"{where}@{missing[0]} is missing in the archive"
     same = archived.take(np.searchsorted(have, want))
-    if not same.equals(wanted):
-        first = next(i for i in range(len(want)) if not same.slice(i, 1).equals(wanted.slice(i, 1)))
+    if not same.equals(logged_rows):
+        first = next(i for i in range(len(want)) if not same.slice(i, 1).equals(logged_rows.slice(i, 1)))
         return f"{where}@{want[first]} differs from the log"
     to.equal += len(want)
     to.archived_only += len(have) - len(want)

@@ -102,7 +102,7 @@ def event_row_format(schema: dict[str, Any], schemas: SchemaSource) -> RowFormat
 
 
 def result_row_format(schema: dict[str, Any], schemas: SchemaSource) -> RowFormat:
-    """Return the same conversion for a result topic."""
+    """Return the conversion of a result topic's records into the rows of an archive file."""
     return replace(event_row_format(schema, schemas), content=RESULTS)
 
 

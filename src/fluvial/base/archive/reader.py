@@ -144,11 +144,11 @@ def verify(file: ArchiveFile) -> None:
     """
     try:
         with file.path.open("rb") as opened_file, mmap.mmap(opened_file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-            found = zlib.crc32(data)
+            actual_crc = zlib.crc32(data)
     except (OSError, ValueError) as e:
         raise damaged_file(file, e) from None
-    if found != file.crc:
-        raise damaged_file(file, f"the CRC-32 of its bytes is {found:08x}")
+    if actual_crc != file.crc:
+        raise damaged_file(file, f"the CRC-32 of its bytes is {actual_crc:08x}")
 
 
 def damaged_file(file: ArchiveFile, why: object) -> ArchiveError:
@@ -250,14 +250,14 @@ def read_archive(
             hint="run `fluvial archive` first, or choose an earlier end",
         )
     _check_begin(files[0], topic, partition, start)
-    wanted = files_covering(files, start, end)
-    for first, after in check_chain(wanted, topic, partition):
+    covering_files = files_covering(files, start, end)
+    for first, after in check_chain(covering_files, topic, partition):
         raise ArchiveError(
             f"{topic}[{partition}] has no offsets {first} to {after - 1} in {directory}: they were deleted from Kafka "
             "before they were archived",
             hint=f"read up to {first}, and from {after} on",
         )
-    for f in wanted:
+    for f in covering_files:
         yield from _read(f, topic, partition, start, end)
 
 

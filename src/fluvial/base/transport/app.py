@@ -199,7 +199,7 @@ class PromptTableManager(TableManager):  # type: ignore[misc]
 
 
 class BatchApp(faust.App):  # type: ignore[misc]
-    """See `batch_app`."""
+    """The Faust app that `batch_app` builds, whose streams deliver whole record batches."""
 
     # Set by `batch_app`; read by the transport.
     batch_topics: tuple[BatchTopic, ...] = ()

@@ -79,13 +79,13 @@ class CommandLease:
         awaited_holder = None
         state = self._topic.read()
         while state.holder != self._holder:
-            former_offset = state.offset
+            previous_offset = state.offset
             if state.holder is not None and not state.holder.has_ended:
                 if state.holder != awaited_holder:
                     awaited_holder = state.holder
                     log.warning("waiting for %s: one command at a time changes the deployment", awaited_holder)
                 state = self._topic.wait_for_write(state, state.holder.session_seconds)
-            if state.holder is None or state.offset == former_offset:
+            if state.holder is None or state.offset == previous_offset:
                 if state.holder is not None and not state.holder.has_ended:
                     log.warning("%s no longer answers, so this command takes over", state.holder)
                 self._end = state.end
@@ -155,7 +155,7 @@ class CommandLease:
             try:
                 _commit(producer, topic, values)
             except KafkaRequestError as error:
-                # A former holder may have woken up, and fenced this one before it noticed its loss.
+                # A previous holder may have woken up, and fenced this one before it noticed its loss.
                 if error.is_denied or not attempts_left:
                     raise
             else:

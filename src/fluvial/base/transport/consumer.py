@@ -175,19 +175,21 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
             return {}
         ask: Callable[[frozenset[TP]], Awaitable[Mapping[TP, int | StartPosition]]] | None = self.app.positions
         ours = frozenset(tp for tp in assigned if ask is not None and tp.topic in self.app.batch_topic_names)
-        wanted: dict[TP, int | StartPosition] = {}
+        requested: dict[TP, int | StartPosition] = {}
         if ask is not None and ours:
-            wanted |= {ensure_TP(tp): at for tp, at in (await ask(ours)).items() if tp in ours}
+            requested |= {ensure_TP(tp): at for tp, at in (await ask(ours)).items() if tp in ours}
         noted = assigned if self.app.pauses is not None else assigned - ours
         commits = await self._thread.read_commits(noted) if noted else {}
         if self.app.pauses is not None:
             self.app.pauses.restore({tp: read_notes(commit.metadata or "").bad_range for tp, commit in commits.items()})
         committed = {tp: commit.offset for tp, commit in commits.items() if tp not in ours}
-        wanted |= committed
+        requested |= committed
         bounds = await self._bounds(*assigned)
         new = {tp for tp in assigned - ours - committed.keys() if not self._is_changelog_tp(tp)}
         report_new_group(self.app.conf.id, {tp: bounds[tp][0] for tp in new if bounds[tp][0]}, self.app.gaps)
-        positions = await start_offsets({tp: wanted.get(tp) for tp in assigned}, bounds, self.app.gaps, self.app.kafka)
+        positions = await start_offsets(
+            {tp: requested.get(tp) for tp in assigned}, bounds, self.app.gaps, self.app.kafka
+        )
         await self._thread.seek_all(positions)
         return positions
 
@@ -276,8 +278,10 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         for tp, record in self.scheduler.iterate(records):
             if not self.flow_active or self.app.consumer_generation_id != generation:
                 return
-            wanted = active is None or tp in active or tp in self._buffered_partitions or tp in self._paused_partitions
-            if not wanted or not self._follows(tp, record):
+            is_needed = (
+                active is None or tp in active or tp in self._buffered_partitions or tp in self._paused_partitions
+            )
+            if not is_needed or not self._follows(tp, record):
                 continue
             self.app.monitor.track_tp_end_offset(tp, self.highwater(tp))
             message = self._to_message(tp, record)

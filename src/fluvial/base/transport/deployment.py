@@ -50,8 +50,8 @@ class KeptGeneration:
 
     Attributes:
         raised_by: what is added to ``worker.generation`` for its rows.
-        version_base: is added to offsets to give their versions. It exceeds all versions of the former view.
-        has_former_ended: whether the workers had read all input of the former view, and had stopped, when the edit began.
+        version_base: is added to offsets to give their versions. It exceeds all versions of the replaced view.
+        has_former_ended: whether the workers had read all input of the replaced view, and had stopped, when the edit began.
     """
 
     raised_by: int
@@ -98,9 +98,9 @@ class RecordedEdit:
     """How a table was declared for the records before some offsets. `views.rebuild.edits.replay` writes and reads it.
 
     Attributes:
-        end_offsets: by partition.
-        columns: the former definitions of the edited columns, by their names after the edit.
-        checks: the columns that each former check reads, by its condition.
+        end_offsets: the offset of each partition from which the edited declaration applies.
+        columns: the old definitions of the edited columns, by their names after the edit.
+        checks: the columns that each old check reads, by its condition.
         cleared_columns: the names that it takes from other columns. Earlier records have such a column only under the names in
             ``columns``, if any.
         generation: if there are any, that of the table after the edit. Rows of lower ones still have the dropped values.
@@ -118,14 +118,14 @@ class Rebuild:
     """What the newest rebuilds of views and stored tables have in common.
 
     Attributes:
-        digest: of the declaration that it computes.
-        raised_by: what is added to ``worker.generation``.
-        status: what services do with it.
+        digest: identifies the declaration that the rebuild computes.
+        raised_by: the number that is added to ``worker.generation`` to give its generation.
+        status: says whether services run the table or view, or leave it out.
         inputs: the topics that it reads again. A view has the shuffle topic only if it has seeds there.
         archive: where an earlier release has read the records before the log, for the state with which workers continue.
-        earlier_digests: of the declarations that it replaces.
+        earlier_digests: identify the declarations that it replaces.
         is_held: sinks leave its rows in the result topic, until the new ones are complete.
-        losses: why it is incomplete.
+        losses: the reasons why its result is incomplete, which the user has accepted.
     """
 
     digest: str = ""
@@ -138,12 +138,12 @@ class Rebuild:
     losses: tuple[AcceptedLoss, ...] = ()
 
     def with_input(self, new: RebuildInput) -> Self:
-        """Return itself with other offsets of a topic, if it reads that one."""
+        """Return a copy that has other offsets for one of its input topics. A topic that it does not read changes nothing."""
         inputs = (replace(new, seed=one.seed) if one.topic == new.topic else one for one in self.inputs)
         return replace(self, inputs=tuple(inputs))
 
     def with_status(self, status: Status) -> Self:
-        """Return itself with another status."""
+        """Return a copy of the rebuild with another status."""
         return replace(self, status=status)
 
     def as_removed(self) -> Self:
@@ -170,10 +170,10 @@ class LegacyRebuild(Rebuild):
 
 @dataclass(frozen=True, slots=True)
 class ViewRebuild(Rebuild):
-    """That of a view.
+    """The newest rebuild of a view.
 
     Attributes:
-        frozen_rows: those that it neither computes nor deletes, because their events have expired.
+        frozen_rows: the rows that it neither computes nor deletes, because their events have expired.
         has_restored_rows: whether its frozen rows are published from a snapshot. None of its table's stay then.
         snapshot: until it is done, the id of the one whose state it continues, or `PRESENT_STATE`.
         dropped_before_ms: the time before which an earlier retention has dropped its rows; 0 if it had none.
@@ -201,7 +201,7 @@ class ViewRebuild(Rebuild):
 
 
 @dataclass(frozen=True, slots=True)
-class FormerTask:
+class ReplacedTask:
     """How a task of a routed table has read its log before ``end_offset``, where a rebuild gave it new routers.
 
     See `TableHistory` for the other attributes.
@@ -214,12 +214,12 @@ class FormerTask:
 
 @dataclass(frozen=True, slots=True)
 class TableRebuild(Rebuild):
-    """That of a stored table.
+    """The newest rebuild of a stored table.
 
     Attributes:
         keeps_below: unless it is 0, it has rows of lower generations that no log has any more.
         combines_partitions: whether its rows have moved between partitions.
-        edits: those without which its log would give other rows, the oldest first.
+        edits: the edits of its declaration without which its log would give other rows, the oldest first.
         undone_deletions: the statements and imports whose marks and records no longer count.
         moved_seed: the seed of its last resize, if only resizes have ever given it seeds.
         former_tasks: while it waits, how the views of a snapshot can reach its seeds again if the command is interrupted.
@@ -230,7 +230,7 @@ class TableRebuild(Rebuild):
     edits: tuple[RecordedEdit, ...] = ()
     undone_deletions: tuple[str, ...] = ()
     moved_seed: int = 0
-    former_tasks: tuple[FormerTask, ...] = ()
+    former_tasks: tuple[ReplacedTask, ...] = ()
 
     def with_status(self, status: Status) -> Self:
         return replace(self, status=status, former_tasks=self.former_tasks if status == "paused" else ())
@@ -252,14 +252,14 @@ class DeploymentRecord:
 
     Attributes:
         worker_generation: the setting of the process that has read the record.
-        rebuilds: by the name of the view, or that of the table with its prefix.
+        rebuilds: the newest rebuild of each view by its name, and of each table by ``table:NAME``.
         recorded_generation: the setting ``worker.generation`` to which the rebuilds refer.
         revision: grows whenever services have to follow a change.
         reloads: how many of the last revisions they can follow without a restart.
-        live_former_views: the held views whose former versions go on updating their tables.
+        live_former_views: the held views whose replaced versions go on updating their tables.
         is_altering: the topics, schemas and tables of the new declarations may not exist yet.
-        retentions: those of tables that the user has accepted, in ms by name. 0 is unlimited.
-        required_columns: those that edits have made NOT NULL, by table. Workers enforce them before they get the edit.
+        retentions: the retention of each table that the user has accepted, in ms. 0 is unlimited.
+        required_columns: the columns that edits have made NOT NULL, by table. Workers enforce them before they get the edit.
         division: how the keys of tables and views are divided among tasks.
         seal: the number of the last seal that a resize has begun to write; see `fluvial.stream_apps.worker.seals`.
         lifted_seal: workers ignore the seals up to this number.
@@ -295,11 +295,11 @@ class DeploymentRecord:
         return offset <= dict(enumerate(self.skippable_offsets.get(topic, ()))).get(partition, 0)
 
     def view_rebuild(self, name: str) -> ViewRebuild:
-        """Return that of a view. Like the next method, it returns an empty one that is done if there is none."""
+        """Return the newest rebuild of a view, or an empty, finished one if the view has never been rebuilt."""
         return self._select_rebuild(name, ViewRebuild)
 
     def table_rebuild(self, name: str) -> TableRebuild:
-        """Return that of a stored table, whose name may have its prefix."""
+        """Return the newest rebuild of a stored table, or an empty, finished one. The name may have the prefix ``table:``."""
         return self._select_rebuild(_TABLE_PREFIX + name.removeprefix(_TABLE_PREFIX), TableRebuild)
 
     def _select_rebuild[Kind: Rebuild](self, name: str, kind: type[Kind]) -> Kind:
@@ -310,11 +310,11 @@ class DeploymentRecord:
         return kind(**{one.name: getattr(rebuild, one.name) for one in fields(Rebuild) if one.name != "inputs"})
 
     def with_rebuilds(self, rebuilds: Mapping[str, Rebuild]) -> "DeploymentRecord":
-        """Return itself with some rebuilds added or replaced."""
+        """Return a copy of the record with some rebuilds added or replaced."""
         return replace(self, rebuilds={**self.rebuilds, **rebuilds})
 
     def without_offsets(self) -> "DeploymentRecord":
-        """Return itself with only the generations of its rebuilds, for stages that do not begin at the recorded offsets."""
+        """Return a copy whose rebuilds only have their generations, for stages that do not begin at the recorded offsets."""
         return replace(self, rebuilds={name: one.as_removed() for name, one in self.rebuilds.items()})
 
     def generation(self, name: str) -> int:
@@ -362,7 +362,7 @@ class DeploymentRecord:
         return name in self.rebuilds and self.rebuilds[name].status == "removed"
 
     def is_held(self, name: str) -> bool:
-        """Return whether a view's table keeps its former rows for now."""
+        """Return whether a view's table keeps its replaced rows for now."""
         return name in self.rebuilds and self.rebuilds[name].is_held
 
     def awaits_new_generation(self, name: str) -> bool:
@@ -444,7 +444,7 @@ def _decode_rebuild(name: str, stored: Mapping[str, Any]) -> Rebuild:
         frozen_rows=FrozenRows(**frozen_rows) if frozen_rows else None,
         kept_generation=KeptGeneration(**kept_generation) if kept_generation else None,
         edits=tuple(_decode_edit(edit) for edit in stored.get("edits", ())),
-        former_tasks=tuple(FormerTask(**task) for task in stored.get("former_tasks", ())),
+        former_tasks=tuple(ReplacedTask(**task) for task in stored.get("former_tasks", ())),
     )
 
 

@@ -157,7 +157,7 @@ def _outdated_of(entries: Iterable[Mapping[str, Any]]) -> OffsetBitmaps:
 
 
 def store_outdated(kafka: KafkaSettings, outdated: OffsetBitmaps) -> None:
-    """Add such records to the list. An entry replaces the former one of its block. Blocking.
+    """Add such records to the list. An entry replaces the previous one of its block. Blocking.
 
     Raises:
         TransportError: Kafka does not accept it.
@@ -165,9 +165,9 @@ def store_outdated(kafka: KafkaSettings, outdated: OffsetBitmaps) -> None:
     listed = read_outdated(kafka, {topic for topic, _, _ in outdated.blocks})
     entries = {}
     for block, bitmap in outdated.blocks.items():
-        former_bitmap = listed.blocks.get(block)
+        previous_bitmap = listed.blocks.get(block)
         listed.add_block(block, bitmap)
-        if listed.blocks[block] != former_bitmap:
+        if listed.blocks[block] != previous_bitmap:
             topic, partition, number = block
             stored = {"block": number, "bitmap": base64.b64encode(listed.blocks[block]).decode()}
             entries[f"{topic}[{partition}]~{number}"] = _entry(topic, partition, 0, _NO_OFFSETS) | {"outdated": stored}

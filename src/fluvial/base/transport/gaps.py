@@ -85,12 +85,12 @@ class AcceptedGaps:
         self._chosen: dict[tuple[str, int], int | None] = {}
         self._spent: set[tuple[str, int]] = set()
         for choice in choices:
-            found = _CHOICE.fullmatch(choice)
+            parsed_choice = _CHOICE.fullmatch(choice)
             if choice == ALL:
                 self._all = True
-            elif found:
-                offset = found["offset"]
-                self._chosen[found["topic"], int(found["partition"])] = int(offset) if offset else None
+            elif parsed_choice:
+                offset = parsed_choice["offset"]
+                self._chosen[parsed_choice["topic"], int(parsed_choice["partition"])] = int(offset) if offset else None
             else:
                 raise SettingsError(
                     f"--from-available {choice} is not a partition", hint="write for example iot.readings:3, or all"

@@ -94,7 +94,7 @@ def _read_metadata(commit: TopicPartition) -> str:
 
 
 def split_revision(metadata: str) -> tuple[str, int]:
-    """Undo `add_revision`."""
+    """Separate the revision that `add_revision` has put into commit metadata from the rest of it."""
     match = _REVISION.match(metadata)
     return (metadata[match.end() :], int(match[1])) if match else (metadata, 0)
 

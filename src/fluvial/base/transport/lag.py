@@ -247,9 +247,9 @@ class GroupMetrics:
             return {}
         future = asyncio.run_coroutine_threadsafe(consumer.partition_status(), self._app.loop)
         try:
-            found: dict[TP, PartitionStatus] = future.result(PROBE_SECONDS)
+            statuses: dict[TP, PartitionStatus] = future.result(PROBE_SECONDS)
         except Exception:  # noqa: BLE001 — /readyz reports the cause
             future.cancel()
             return self._known
-        self._known = found
-        return found
+        self._known = statuses
+        return statuses

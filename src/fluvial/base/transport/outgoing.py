@@ -33,7 +33,7 @@ class ProducerRecord(NamedTuple):
 
 
 class ByteStrings:
-    """Like `Spans`, for values that are objects already. Through a shared buffer, each would be copied twice."""
+    """A column of values that are Python objects already. In the shared buffer of `Spans`, each would be copied twice."""
 
     def __init__(self, strings: list[bytes | None]) -> None:
         self._strings = strings

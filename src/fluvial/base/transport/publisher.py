@@ -318,14 +318,14 @@ def traceparents(records: RecordColumns) -> list[str]:
     values = header_values(records, TRACEPARENT)
     if values is None:
         return []
-    found: dict[str, None] = {}
+    distinct_values: dict[str, None] = {}
     for row in np.flatnonzero(values.length >= 0).tolist():
         value = values.bytes_at(row)
         if value is not None:
-            found[value.decode("ascii", errors="replace")] = None
-            if len(found) == MAX_LINKS:
+            distinct_values[value.decode("ascii", errors="replace")] = None
+            if len(distinct_values) == MAX_LINKS:
                 break
-    return list(found)
+    return list(distinct_values)
 
 
 def open_publisher(

@@ -156,7 +156,7 @@ class LogReader:
 
 
 class UncommittedReader(LogReader):
-    """Also reads the records of open and aborted transactions."""
+    """A reader that also returns the records of open and aborted transactions."""
 
     isolation_level = "read_uncommitted"
 

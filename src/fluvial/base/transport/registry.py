@@ -187,13 +187,13 @@ class Registry:
             SchemaError: it is not registered there.
             RegistryUnavailableError: see `by_id`.
         """
-        found = self.registered_id(subject, schema)
-        if found is None:
+        known_id = self.registered_id(subject, schema)
+        if known_id is None:
             raise SchemaError(
                 f"the registry at {self._url} does not have subject {subject} in this form",
                 hint="run `fluvial init`, or `fluvial apply` if a declaration has changed",
             )
-        return found
+        return known_id
 
     def registered_id(self, subject: str, schema: Mapping[str, Any]) -> int | None:
         """Return the id with which a schema is registered under a subject, None if it is not.
@@ -445,17 +445,17 @@ class Registry:
 
         return self._request(what, call_with_lease)
 
-    def _parsed(self, found: Schema, what: str, definitions: dict[str, Any]) -> Any:
+    def _parsed(self, registered: Schema, what: str, definitions: dict[str, Any]) -> Any:
         """Return a schema as parsed JSON, and add the schemas that it refers to, directly or not, to ``definitions``."""
-        if (found.schema_type or "AVRO") != "AVRO":
-            raise SchemaError(f"{what} is {found.schema_type}", hint="register an Avro schema")
-        for reference in found.references or ():
+        if (registered.schema_type or "AVRO") != "AVRO":
+            raise SchemaError(f"{what} is {registered.schema_type}", hint="register an Avro schema")
+        for reference in registered.references or ():
             if reference.name in definitions:
                 continue
             definitions[reference.name] = None
             definitions[reference.name] = self._parsed(self._referenced(reference, what), reference.name, definitions)
         try:
-            return json.loads(found.schema_str)
+            return json.loads(registered.schema_str)
         except (ValueError, RecursionError) as e:
             raise SchemaError(f"{what} cannot be parsed: {e}", hint="register it again") from None
 

@@ -331,7 +331,7 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
     ) -> Mapping[Any, Any]:
         try:
             async with asyncio.timeout(None) as self._fetch_deadline:
-                found: Mapping[Any, Any] = await super()._fetch_records(
+                fetched: Mapping[Any, Any] = await super()._fetch_records(
                     consumer, active_partitions, timeout, max_records
                 )
         except TimeoutError:
@@ -340,9 +340,9 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
             return {}  # aiokafka looked for a committed offset before the position was set
         finally:
             self._fetch_deadline = None
-        batches = [record.value for tp in found if tp.topic in self.app.batch_topic_names for record in found[tp]]
-        self._pace.note_fetch(found.keys(), sum(max(batch.log_end - batch.next_offset, 0) for batch in batches))
-        return found
+        batches = [record.value for tp in fetched if tp.topic in self.app.batch_topic_names for record in fetched[tp]]
+        self._pace.note_fetch(fetched.keys(), sum(max(batch.log_end - batch.next_offset, 0) for batch in batches))
+        return fetched
 
     async def ends(self, tps: Iterable[TP]) -> dict[TP, int]:
         """Request the ends of partitions from the brokers; cancelling it stops the request.

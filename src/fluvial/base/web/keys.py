@@ -124,10 +124,10 @@ class KeyFile:
     def grant(self, key: str) -> Grant | None:
         """Return the permissions of a key, or None if it is not valid; every wrong key takes the same time."""
         match = KEY_FORMAT.fullmatch(key)
-        found = self._read().get(match[1]) if match else None
+        stored = self._read().get(match[1]) if match else None
         digest = digest_key(key)
-        same = hmac.compare_digest(digest, found.digest if found else digest_key(""))
-        return found.grant if found and same and found.valid else None
+        same = hmac.compare_digest(digest, stored.digest if stored else digest_key(""))
+        return stored.grant if stored and same and stored.valid else None
 
     def all(self) -> list[StoredKey]:
         """Return all keys, oldest first."""
@@ -188,12 +188,12 @@ class KeyFile:
         """
         with self._exclusive():
             named = [k for k in self._read().values() if name in (k.name, k.id) and k.revoked is None]
-            found = min(
+            chosen = min(
                 named, key=lambda k: k.expired, default=None
             )  # an expired key may have a successor of the same name
-            if found is None:
+            if chosen is None:
                 raise ApiKeyError(f"there is no key {name}", hint="`fluvial keys list` shows all keys")
-            gone = replace(found, revoked=datetime.now(UTC).isoformat(timespec="milliseconds"))
+            gone = replace(chosen, revoked=datetime.now(UTC).isoformat(timespec="milliseconds"))
             self._write(gone)
         return gone
 
@@ -242,7 +242,7 @@ def _parsed(path: Path) -> dict[str, StoredKey]:
         for key in data["keys"]:
             KEY_FILE.require_known_fields(dict(key), field_names, str(path))
         keys = [
-            StoredKey(**key | {"topics": tuple(key["topics"]), "tables": tuple(key.get("tables", ()))})
+            StoredKey(**{**key, "topics": tuple(key["topics"]), "tables": tuple(key.get("tables", ()))})
             for key in upgrade_keys(data)
         ]
     except OSError as e:
@@ -296,8 +296,8 @@ class RateLimiter:
         tokens, then = self._buckets.get(grant.name, (rate, now))
         tokens = min(rate, tokens + (now - then) * rate)
         self._buckets[grant.name] = (tokens, now)
-        wanted = min(events, rate)
-        return max((wanted - tokens) / rate, 0.001) if tokens < wanted else 0.0
+        needed = min(events, rate)
+        return max((needed - tokens) / rate, 0.001) if tokens < needed else 0.0
 
     def _rate(self, grant: Grant) -> float:
         return self._own(grant) or self._default

@@ -11,7 +11,7 @@ _RESTORE_COMMAND = "fluvial storage restore"
 Entry = dict[str, Any]
 
 
-def add_former_operation(entry: Entry | None, records: Sequence[tuple[str, Any]]) -> Entry | None:
+def add_legacy_operation(entry: Entry | None, records: Sequence[tuple[str, Any]]) -> Entry | None:
     """Return the stored entry, with what the other records of the deployment topic say. These are in their order."""
     newest = dict(records)
     deployment = newest.get("deployment") or {}
@@ -27,7 +27,7 @@ def add_former_operation(entry: Entry | None, records: Sequence[tuple[str, Any]]
     return entry
 
 
-def end_former_records(records: Sequence[tuple[str, Any]]) -> dict[str, Any]:
+def end_legacy_records(records: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     """Return what must be written with the next entry, so that no release repeats a converted restore."""
     return {_PENDING_RESTORE: {"backup": ""}} if dict(records).get(_PENDING_RESTORE, {}).get("backup") else {}
 

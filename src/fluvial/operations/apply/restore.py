@@ -13,8 +13,8 @@ from fluvial.operations.apply.executor import Step, execute
 from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.planning.restoring import Restore, open_sources
 from fluvial.operations.apply.run import Dialog, converge
-from fluvial.operations.backups.former_files import use_declarations_of
 from fluvial.operations.backups.lost_registry import LostRegistry
+from fluvial.operations.backups.snapshot_declarations import use_declarations_of
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files
 from fluvial.stream_apps.plan.applied import read_revision

@@ -114,7 +114,7 @@ class Backup:
         erased_snapshots: how many earlier ones were removed because of an erasure.
         kept_snapshots: those that stay although an erasure has followed them, because a restore repeats it.
         unerased_snapshots: the ids of those from before an erasure that could not be removed.
-        has_unerased_versions: whether the store keeps the files of the ``erased_snapshots`` as former versions.
+        has_unerased_versions: whether the store keeps the files of the ``erased_snapshots`` as noncurrent versions.
         refusal: the first deletion that the store has refused. The backup is valid nevertheless, and later runs try again.
     """
 
@@ -227,7 +227,7 @@ class Backup:
         return CopiedPartition(partition, table, list(new_files.values()), len(new_files.keys() & self._earlier_paths))
 
     def _replace_lists(self, table: ListedTable) -> None:
-        """Former lists may stay, unless they would hide the new one."""
+        """Older lists may stay, unless they would hide the new one."""
         rewrite_list(self._target, table)
         try:
             delete_other_lists(self._target, table)

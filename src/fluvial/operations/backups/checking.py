@@ -80,8 +80,8 @@ class FileChecker:
             except LostFileError as error:
                 problems[folder] = error.message
                 continue
-            if table is not None and (found := list(filter(None, map(self.find_problem, table.recent_files)))):
-                problems[folder] = "; ".join(found)
+            if table is not None and (file_problems := list(filter(None, map(self.find_problem, table.recent_files)))):
+                problems[folder] = "; ".join(file_problems)
         return problems
 
     def find_lost_tables(self, storage: FileStorage) -> Iterator[LostFile]:

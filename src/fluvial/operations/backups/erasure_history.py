@@ -38,7 +38,7 @@ class ErasureHistory:
         return next(filter(None, self._list_obstacles(partitions, number)), "")
 
     def find_snapshot_obstacle(self, snapshot: Snapshot) -> str:
-        """Return the same for all tables of a snapshot."""
+        """Return why the later erasures cannot be repeated in the tables of a snapshot, if anything prevents that."""
         tables = group_by_table(snapshot.tables.values()).values()
         obstacles = (self.find_obstacle(partitions, snapshot.summary.erasure_number) for partitions in tables)
         return next(filter(None, obstacles), "")
@@ -54,7 +54,7 @@ class ErasureHistory:
         return [mark for scope in self.chain.list_since(number) for mark in scope.list_marks(partitions[0].name, types)]
 
     def list_snapshot_marks(self, snapshot: Snapshot) -> dict[str, list[ErasureMark]]:
-        """Return the same for each table of a snapshot."""
+        """Return the marks of the erasures that have followed a snapshot, for each of its tables."""
         tables = group_by_table(snapshot.tables.values())
         return {name: self.list_marks(own, snapshot.summary.erasure_number) for name, own in tables.items()}
 

@@ -31,7 +31,7 @@ class LineageEntry:
 
 
 def read_lineage(storage: FileStorage) -> list[LineageEntry]:
-    """Return that of a deployment's folder or of a backup. The last entry is of the deployment that writes there."""
+    """Return the lineage of a deployment's folder or of a backup. Its last entry is the deployment that writes there."""
     folder = f"{storage.root}/{_FOLDER}"
     names = [path.rpartition("/")[2] for path in storage.list_sizes(folder)]
     if length := max((int(name) for name in names if name.isdecimal()), default=0):

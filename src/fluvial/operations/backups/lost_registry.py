@@ -1,4 +1,4 @@
-"""Gives a new registry the schemas of a lost one, under their former ids.
+"""Gives a new registry the schemas of a lost one, under their old ids.
 
 The schemas are imported with their ids. A registry that cannot do that numbers new schemas in turn, so it also gets
 placeholders for the ids between them. So do the ids of schemas that were never recorded, in any registry. A record with the id
@@ -63,7 +63,7 @@ class LostRegistry:
         if not self.topics:
             return
         schemas = count_of(len(self._schemas.keys() & self._missing_ids), "schema")
-        yield f"The registry has lost {schemas}, which will get their former ids. Make sure that registry.url is right."
+        yield f"The registry has lost {schemas}, which will get their old ids. Make sure that registry.url is right."
         if count := len(self._free_ids - self._schemas.keys()):
             yield (
                 f"Unless it can import schemas, placeholders will take {count_of(count, 'other id')}. "

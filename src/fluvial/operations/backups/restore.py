@@ -196,7 +196,7 @@ class Survey:
         return backup is not None and self._folder_erasures.get(backup, self.erasure_number) < self.erasure_number
 
     def list_set_back_topics(self) -> list[str]:
-        """See `find_set_back_topics`."""
+        """Return the topics that `find_set_back_topics` reports for this deployment."""
         return find_set_back_topics(self._settings, self.storage, self.deployment)
 
     def list_unrestored_drops(self) -> list[str]:
@@ -382,7 +382,7 @@ class Survey:
         if not backup.list_table_folders():
             raise StorageError(
                 f"{backup} has no tables",
-                hint="name a folder of `fluvial storage backup`, or that of a former deployment; both contain `tables`",
+                hint="name a folder of `fluvial storage backup`, or that of a previous deployment; both contain `tables`",
             )
         # If only Kafka is lost, the folder that the backup was copied from is newer, and so are those restored from it.
         others = (one for one in self.storage.list_other_deployments() if str(one) != str(backup))

@@ -133,7 +133,7 @@ class TableProgress:
     def _find_router_lag(self, position: GroupPosition, history: TableHistory) -> Lag | None:
         """Return what a task lacks of the records that are not in the task topic yet."""
         if history.origin_id not in ("", self._topic_ids.get(position.topic)):
-            return Lag("it was stored from a former topic, and needs `fluvial apply`")
+            return Lag("it was stored from a replaced topic, and needs `fluvial apply`")
         if position.revision != history.router_generation:
             position = replace(position, committed=-1)
         stored_offset = dict(enumerate(history.origin_offsets)).get(position.partition, position.begin)
@@ -149,9 +149,9 @@ class TableProgress:
             # A table that no worker has read yet will begin at the start of the log.
             return self._compare_with_log(position, position.begin if position.committed < 0 else 0)
         if table.component["generation"] < self._deployment.generation(TABLE_PREFIX + table.name):
-            return Lag("it is being rebuilt, and only its former state is stored")
+            return Lag("it is being rebuilt, and only its previous state is stored")
         if table.topic_id and table.topic_id != self._topic_ids.get(position.topic, table.topic_id):
-            return Lag("it was stored from a former topic, and needs `fluvial apply`")
+            return Lag("it was stored from a replaced topic, and needs `fluvial apply`")
         return self._compare_with_log(position, table.component["next_offset"])
 
     def _compare_with_log(self, position: GroupPosition, next_offset: int) -> Lag | None:
@@ -188,7 +188,7 @@ class TableProgress:
             for name, component in newest.manifest.values["components"].items()
             if name.startswith(TABLE_PREFIX)
         ]
-        # A table that has got another topic is still in the checkpoints of the former one, with a lower generation.
+        # A table that has got another topic is still in the checkpoints of the previous one, with a lower generation.
         components.sort(key=itemgetter(0))
         return {TablePartitionId(name, place.partition): place for _, name, place in components}
 

@@ -50,14 +50,14 @@ def _list_digests(snapshot: Snapshot) -> dict[str, str]:
     }
 
 
-def _has_columns(schema: Mapping[str, Any], former_schema: Mapping[str, Any]) -> bool:
+def _has_columns(schema: Mapping[str, Any], snapshot_schema: Mapping[str, Any]) -> bool:
     """Return whether the schema of a table has all columns of another, with their types. An unknown one passes."""
     rules = TableRules.of(schema)
-    former = TableRules.of(former_schema)
-    if rules is None or former is None:
+    old = TableRules.of(snapshot_schema)
+    if rules is None or old is None:
         return True
-    has_same_types = all(rules.types.get(name) == sql_type for name, sql_type in former.types.items())
-    return has_same_types and set(rules.not_null) & former.types.keys() <= set(former.not_null)
+    has_same_types = all(rules.types.get(name) == sql_type for name, sql_type in old.types.items())
+    return has_same_types and set(rules.not_null) & old.types.keys() <= set(old.not_null)
 
 
 class Undo:
@@ -82,7 +82,7 @@ class Undo:
         self._catalog = catalog
         self._deployment = deployment
         self._schemas = schemas
-        self._former_steps = {name for one in snapshot.checkpoints for name in one.state["components"]}
+        self._snapshot_steps = {name for one in snapshot.checkpoints for name in one.state["components"]}
 
     def choose_tables(self, intact_partitions: Sequence[ListedTable]) -> dict[str, RestoredTable]:
         """Return the tables to restore, given the present ones."""
@@ -126,15 +126,15 @@ class Undo:
         )
 
     def _is_rebuilt(self, step: str) -> bool:
-        former = self._snapshot.deployment
-        return self._deployment.generation(step) != former.generation(step) or self._deployment.is_removed(step)
+        old = self._snapshot.deployment
+        return self._deployment.generation(step) != old.generation(step) or self._deployment.is_removed(step)
 
     def _is_edited(self, name: str) -> bool:
-        former_ms = self._snapshot.summary.tables[name].retention_ms
+        snapshot_ms = self._snapshot.summary.tables[name].retention_ms
         return (
             self._is_rebuilt(TABLE_PREFIX + name)
             or any(write.table == name for write in self._writes)
-            or is_shorter(self._deployment.retentions.get(name, former_ms), former_ms)
+            or is_shorter(self._deployment.retentions.get(name, snapshot_ms), snapshot_ms)
             or not _has_columns(self._schemas.get(name, {}), self._snapshot.schemas.get(name, {}))
         )
 
@@ -145,17 +145,19 @@ class Undo:
     def _continues(self, present: ListedTable, saved: ListedTable) -> bool:
         """Return whether only records and the usual expiry have changed a partition. An edit may have come and gone."""
         history = TableHistory.from_json(present.component["history"])
-        former = TableHistory.from_json(saved.component["history"])
+        old = TableHistory.from_json(saved.component["history"])
         if present.topic_id != saved.topic_id or present.progress < saved.progress:
             return False
-        columns = set(former.periods[-1].columns if former.periods else ())
-        if not all(columns.issubset(period.columns) for period in history.periods[len(former.periods) :]):
+        columns = set(old.periods[-1].columns if old.periods else ())
+        if not all(columns.issubset(period.columns) for period in history.periods[len(old.periods) :]):
             return False
         retention_ms = self._snapshot.summary.tables[saved.name].retention_ms
         usual_horizon_ms = compute_horizon(self._now_ms, retention_ms) if retention_ms else 0
-        if history.horizon_ms > max(former.horizon_ms, usual_horizon_ms):
+        if history.horizon_ms > max(old.horizon_ms, usual_horizon_ms):
             return False
-        views = [view for view in self._catalog.views if saved.name in view.tables and view.name in self._former_steps]
+        views = [
+            view for view in self._catalog.views if saved.name in view.tables and view.name in self._snapshot_steps
+        ]
         # A changed view needs the frozen states and rows of the snapshot, which only fit its horizon.
         return not history.horizon_ms or not any(map(self._may_have_other_rows, views))
 

@@ -65,8 +65,8 @@ class WriteHistory:
         return any(self.list_revived_ms(snapshot, table) for table in snapshot.summary.tables)
 
     def _list_undone_since(self, snapshot: Snapshot, table: str) -> dict[str, int]:
-        former_statements = _list_undone(snapshot.deployment, table)
-        statements = [one for one in _list_undone(self._deployment, table) if one not in former_statements]
+        snapshot_statements = _list_undone(snapshot.deployment, table)
+        statements = [one for one in _list_undone(self._deployment, table) if one not in snapshot_statements]
         times = {one.statement: one.time_ms for one in self._event_deletions} if statements else {}
         return {one: parse_id_ms(one) or times.get(one, snapshot.summary.taken_ms) for one in statements}
 

@@ -71,7 +71,7 @@ class EventDeletion:
     def _delete(self, select_events: SelectEvents) -> DeletionResult:
         name = self._table.name
         deployment, applied = read_revision(self._settings)
-        # The former holder of the lease may have changed the declarations.
+        # The previous holder of the lease may have changed the declarations.
         self._catalog = adopt_applied(self._settings, self._catalog, applied)
         if self._catalog.tables.get(name) != self._table:
             raise DeletionError(

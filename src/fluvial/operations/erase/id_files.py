@@ -110,7 +110,7 @@ def _read_column(file: InputFile, kind: Format, field: str) -> tuple[list[_Row],
 
 
 def _read_lines(path: Path, text: str, field: str) -> tuple[list[_Row], str]:
-    """Return the same for a text: a JSON list of ids, or lines with or without a header."""
+    """Read the ids in a text, which is a JSON list of ids, or lines with or without a header."""
     with suppress(ValueError, RecursionError):
         if isinstance(items := json.loads(text), list) and all(type(item) in (str, int) for item in items):
             return [_Row(number, [_trim(str(item))]) for number, item in enumerate(items, 1)], "It is a JSON list"

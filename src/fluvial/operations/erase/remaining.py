@@ -8,8 +8,10 @@ from fluvial.base.formats.durations import HOUR_MS
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.deployment.provision.topics import choose_retention_hours
+from fluvial.errors import StorageUnavailableError
 from fluvial.secret_texts import mask_credentials
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
 
 # Kafka's default, for services that do not show the setting.
@@ -90,3 +92,24 @@ def date_text(ms: int) -> str:
         return datetime_from_ms(ms).date().isoformat()
     except OverflowError:
         return "indefinitely"
+
+
+def list_other_folders(storage: FileStorage) -> list[Remaining]:
+    """Return the other folders of the worker group that have tables or the state of views. Blocking.
+
+    A deployment leaves such a folder when it loses Kafka, or just its checkpoint topic. An erasure never changes it. It looks
+    like the folder of a live deployment on another cluster, and it may have the only copy of tables that are not restored yet.
+    """
+    until = (
+        "you delete it, after a complete `fluvial storage backup`. "
+        "If a deployment on another Kafka cluster uses it, keep it, and erase the id there"
+    )
+    try:
+        others = [other for other in storage.list_other_deployments() if _has_rows(other)]
+    except StorageUnavailableError as error:  # the permissions may end at the deployment's own folder
+        return [Remaining(f"any other folder beside {storage} ({error.message})", until)]
+    return [Remaining(f"folder {other}", until) for other in others]
+
+
+def _has_rows(storage: FileStorage) -> bool:
+    return any(storage.list_folders(f"{storage.root}/{name}") for name in ("tables", "state"))

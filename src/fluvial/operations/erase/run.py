@@ -81,11 +81,11 @@ class Erasure:
         name: str,
         values: str | Collection[str],
         archives: Sequence[Place] = (),
-        former_types: Iterable[str] = (),
+        snapshot_types: Iterable[str] = (),
     ) -> None:
         """Prepare the erasure. ``archives`` are rewritten in addition to those of the settings.
 
-        ``former_types`` are those that the field has in snapshots.
+        ``snapshot_types`` are those that the field has in snapshots.
 
         Raises:
             ErasureError: the field is neither a key of events nor a column that can have ids, or these are too many.
@@ -95,7 +95,7 @@ class Erasure:
         self._stored = CheckpointedRows(settings, catalog, name)
         if catalog.tables and not self._stored.types:
             self._stored.read_checkpoints()  # only these know a column that is no longer declared
-        self.column_types = list(self._stored.types.values() or former_types)
+        self.column_types = list(self._stored.types.values() or snapshot_types)
         require_id_field(catalog, name, self.column_types)
         self._settings = settings
         self._catalog = catalog
@@ -209,13 +209,13 @@ class Erasure:
         """The names of the awaited views, after those of the stored tables that workers must rewrite."""
         return [*self._views.awaited_tables, *self._views.awaited]
 
-    def remove_former_files(self) -> list[Remaining]:
+    def remove_replaced_files(self) -> list[Remaining]:
         """Remove the files that workers have replaced, after `finish`. Return what has to stay for now.
 
         Raises:
             FluvialError: Kafka or the storage does not answer.
         """
-        return self._views.remove_former_files()
+        return self._views.remove_replaced_files()
 
     def finish(self) -> list[Found]:
         """Erase what views have left behind. Return the rows of their tables that still have the id.

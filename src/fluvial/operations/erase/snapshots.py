@@ -59,7 +59,7 @@ class SnapshotErasure:
         replaced_tables = self._rebuilt_tables.difference(marked_tables)
         return [
             Found(
-                f"{'dropped' if name in self._dropped_tables else 'former'} table {name}",
+                f"{'dropped' if name in self._dropped_tables else 'replaced'} table {name}",
                 "snapshots",
                 sum(name in summary.tables for summary in self._summaries),
             )

@@ -39,6 +39,7 @@ from fluvial.producers.external.erased_ids import list_ids
 from fluvial.stream_apps.declare.alerts import ROW_HEADER
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, SOURCE_SUFFIX
 from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
@@ -92,7 +93,7 @@ class Subject:
         return matches
 
     def find_in_arrow(self, column: pa.Array) -> Mask:
-        """Return the same for an Arrow array."""
+        """Return which values of an Arrow array are one of the ids, and note the ids that match."""
         matches = arrow_has_id(column, self._encoded_ids)
         values = column.filter(matches)
         self._note_matches(_as_binary(values.flatten() if _is_list(values) else values).unique().to_pylist())
@@ -187,7 +188,7 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
     topics: dict[str, SearchedTopic] = {}
     views = {view.result_topic: view for view in catalog.views}
     # The dead letters of a view's own shuffle topic outlast its rebuild.
-    versions = [version for view in catalog.newest.views for version in view.versions]
+    versions = [version for view in catalog.newest.views for version in (as_first_plan(view), view)]
     internal_topics = {*catalog.routed_tables, *(view.shuffle_topic for view in versions)}
     report_topics = {
         topic
@@ -294,7 +295,7 @@ class RecordMatcher:
         return matches | self._subject.find_in(records.key) if self.topic.is_keyed_by_id else matches
 
     def in_archived(self, rows: pa.Table) -> Mask:
-        """Return the same for rows of an archive file: raw records, or decoded events or results."""
+        """Return which rows of an archive file belong to the subject. They are raw records, or decoded events or results."""
         if not rows.num_rows:
             return np.zeros(0, np.bool_)
         if "record_key" not in rows.column_names:
@@ -374,7 +375,7 @@ def rows_with_key(keys: Spans, values: Collection[bytes]) -> I64:
 
 
 def arrow_has_id(column: pa.Array, ids: Collection[bytes]) -> Mask:
-    """Return the same as `has_id`, for an Arrow array."""
+    """Return which values of an Arrow array are one of some ids, or are lists that have one."""
     if _is_list(column):
         matches = np.zeros(len(column), np.bool_)
         matches[np.asarray(pc.list_parent_indices(column))[arrow_has_id(column.flatten(), ids)]] = True

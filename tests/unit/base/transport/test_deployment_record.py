@@ -8,12 +8,12 @@ from fluvial.base.formats.versions import DEPLOYMENT_RECORD
 from fluvial.base.transport.deployment import (
     AcceptedLoss,
     DeploymentRecord,
-    FormerTask,
     FrozenRows,
     KeptGeneration,
     LegacyRebuild,
     RebuildInput,
     RecordedEdit,
+    ReplacedTask,
     TableRebuild,
     ViewRebuild,
     decode_deployment,
@@ -110,7 +110,7 @@ def test_attributes_that_were_stored_beside_the_rebuilds_are_converted():
     }
     assert decode_deployment(json.dumps(document).encode(), 0).rebuilds == {
         "v": ViewRebuild(**SHARED, losses=(AcceptedLoss("lost", "a", "records"),), dropped_before_ms=7),
-        "table:t": TableRebuild(**SHARED, former_tasks=(FormerTask(1, 2, 3),)),
+        "table:t": TableRebuild(**SHARED, former_tasks=(ReplacedTask(1, 2, 3),)),
     }
 
 
@@ -125,7 +125,7 @@ def test_the_record_adds_the_workers_generation_and_refuses_a_newer_format():
 
 
 def test_former_tasks_are_stored_until_the_workers_continue_the_table():
-    waiting = TableRebuild("d", 1, "paused", former_tasks=(FormerTask(0, 0, 7), FormerTask(5, 0, 9)))
+    waiting = TableRebuild("d", 1, "paused", former_tasks=(ReplacedTask(0, 0, 7), ReplacedTask(5, 0, 9)))
     deployment = DeploymentRecord(rebuilds={"table:t": waiting})
     assert decode_deployment(encode_deployment(deployment), 0) == deployment
     assert waiting.with_status("log").former_tasks == ()

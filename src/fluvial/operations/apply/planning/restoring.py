@@ -27,8 +27,8 @@ from fluvial.operations.apply.loading.snapshots import SnapshotViews, choose_sna
 from fluvial.operations.apply.planning.changes import PlanOptions, RestoredRows
 from fluvial.operations.apply.planning.kept_partitions import count_origin_partitions, with_kept_partitions
 from fluvial.operations.backups.backup import open_backup
-from fluvial.operations.backups.former_files import load_and_compare
 from fluvial.operations.backups.restore import Survey, open_own_storage
+from fluvial.operations.backups.snapshot_declarations import load_and_compare
 from fluvial.operations.backups.undo import Undo
 from fluvial.operations.backups.undone_writes import read_undo_target
 from fluvial.settings import Settings

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
-from fluvial.base.transport.deployment import FormerTask, ViewRebuild
+from fluvial.base.transport.deployment import ReplacedTask, ViewRebuild
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.operations.apply.planning.copies import PlanSources
@@ -126,17 +126,17 @@ def find_readable_end(inputs: TableInputs, replayed: ListedTable, log: Log) -> i
     return None
 
 
-def list_former_tasks(inputs: TableInputs) -> tuple[FormerTask, ...]:
+def list_former_tasks(inputs: TableInputs) -> tuple[ReplacedTask, ...]:
     """Return `TableRebuild.former_tasks` for a table that is rebuilt."""
     if not (inputs.recipe.step.table.division.is_routed and _follows_log(inputs)):
         return ()
     return _list_interrupted_tasks(inputs) or tuple(
-        FormerTask(one.history.event_base, one.history.router_generation, end_offset)
+        ReplacedTask(one.history.event_base, one.history.router_generation, end_offset)
         for one, end_offset in zip(inputs.former.partitions, inputs.former.log.end_offsets, strict=True)
     )
 
 
-def _list_interrupted_tasks(inputs: TableInputs) -> tuple[FormerTask, ...]:
+def _list_interrupted_tasks(inputs: TableInputs) -> tuple[ReplacedTask, ...]:
     """Return the former tasks of the last rebuild, if the table still has the rows of its seeds."""
     last = inputs.last_rebuild
     return last.former_tasks if last.is_waiting and inputs.former.restored is None else ()

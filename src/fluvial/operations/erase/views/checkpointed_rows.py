@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from fluvial.stream_apps.views.tables.stored import StoredTable
 
 POLL_SECONDS = 1.0
-# Workers delete former checkpoints right after they have written those of all their partitions.
+# Workers delete replaced checkpoints right after they have written those of all their partitions.
 REMOVAL_SECONDS = 60.0
 
 
@@ -77,7 +77,7 @@ class CheckpointedRows:
         return ErasedColumn(list(names), self.types[table_name])
 
     def is_rebuilt(self, table: SqlTable) -> bool:
-        """Return whether a table may have had rows of a former topic."""
+        """Return whether a table may have had rows of a replaced topic."""
         return TABLE_PREFIX + table.name in self._deployment.rebuilds
 
     def _add_newest(self, checkpoints: StoredCheckpoints) -> None:
@@ -191,7 +191,7 @@ def _select_matches(table: "StoredTable", subject: Subject, mark: ErasureMark) -
             yield matches
 
 
-def remove_former_files(
+def remove_replaced_files(
     settings: Settings, steps: Sequence[TableStep | PlannedView], mark_offsets: Mapping[PartitionId, int]
 ) -> list[Remaining]:
     """Remove the files that some tables and views had before their marks. Return what has to stay for now. Blocking.
@@ -200,13 +200,13 @@ def remove_former_files(
         FluvialError: Kafka or the storage does not answer.
     """
     deadline = settings.clients.clock() + REMOVAL_SECONDS
-    while _has_former_checkpoints(settings, [step.name for step in steps], mark_offsets):
+    while _has_replaced_checkpoints(settings, [step.name for step in steps], mark_offsets):
         if settings.clients.clock() > deadline:
-            return [Remaining("former checkpoints and their files", "workers run, and this command is repeated")]
+            return [Remaining("replaced checkpoints and their files", "workers run, and this command is repeated")]
         settings.clients.sleep(POLL_SECONDS)
     tables = [step for step in steps if isinstance(step, TableStep)]
     for table in (step.table for step in tables if step.table.division.is_routed):
-        # A worker may have written the last list of a former task after the resize had deleted the others.
+        # A worker may have written the last list of a replaced task after the resize had deleted the others.
         open_checkpoints_for_writing(settings).drop_listed_table(table.name, first_partition=table.division.tasks)
     list_offsets = {
         (step.table.name, partition): offset + 1
@@ -217,12 +217,12 @@ def remove_former_files(
     while needed_files := asyncio.run(remove_unused_files(settings, list_offsets)):
         if settings.clients.clock() > deadline:
             until = "workers remove them, some minutes after running audits and rebuilds have ended"
-            return [Remaining(f"former files, such as {min(needed_files)}", until)]
+            return [Remaining(f"replaced files, such as {min(needed_files)}", until)]
         settings.clients.sleep(POLL_SECONDS)
     return []
 
 
-def _has_former_checkpoints(
+def _has_replaced_checkpoints(
     settings: Settings, names: Collection[str], mark_offsets: Mapping[PartitionId, int]
 ) -> bool:
     return any(

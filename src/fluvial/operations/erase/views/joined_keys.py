@@ -12,7 +12,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 def find_joined_keys(view: PlannedView, field: str) -> Iterator[tuple[str, str]]:
     """Yield the table and column of each part of a primary key that a view equates with a field, if that table lacks it."""
     origins: dict[str, tuple[str, str]] = {}
-    for node in view.original.nodes:
+    for node in view.outline_nodes:
         if isinstance(node, Scan):
             origins |= {column: (node.table, name) for column, name in node.fields.items()}
         elif isinstance(node, Map):

@@ -43,11 +43,11 @@ from fluvial.operations.erase.remaining import (
     UNTIL_INCLUDED,
     Found,
     Remaining,
+    list_other_folders,
     remaining_in_topics,
 )
 from fluvial.operations.erase.topics import RecordMatcher, Subject, list_report_topics
-from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows, remove_former_files
-from fluvial.operations.erase.views.former_folders import list_former_folders
+from fluvial.operations.erase.views.checkpointed_rows import CheckpointedRows, remove_replaced_files
 from fluvial.operations.erase.views.frozen import delete_frozen_rows, list_frozen_remains
 from fluvial.operations.erase.views.history import erase_history, open_history
 from fluvial.operations.erase.views.joined_keys import find_joined_keys
@@ -59,8 +59,10 @@ from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.sources import TopicSource, read_bounds
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.id_columns import id_columns_of_view, list_computed_keys
-from fluvial.stream_apps.plan.views.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.plan.views.planned import PlannedView
+from fluvial.stream_apps.plan.views.shuffle_schemas import SHARED_SHUFFLE_TOPIC
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog
 from fluvial.stream_apps.views.deployment.marking import route_acknowledged_records
@@ -70,7 +72,7 @@ from fluvial.stream_apps.views.saved.folder import ViewFolder, list_saved_views
 
 # Kafka never compacts the newest file of a partition, and only a write begins another.
 UNTIL_CHECKPOINTS = "Kafka compacts them, after the first write to their partition that is a day or more from now"
-_FORMER_COPIES = (
+_REPLACED_COPIES = (
     Remaining("deleted checkpoints and files in Kafka", UNTIL_CHECKPOINTS),
     Remaining("disk caches of workers that are not running", "they run again, or you delete their cache directory"),
 )
@@ -79,7 +81,7 @@ Bounds = Mapping[str, Mapping[int, tuple[int, int]]]
 
 
 class ViewErasure:
-    """Blocking; methods raise a `FluvialError` if a server does not answer.
+    """Erases a subject from stored tables and their views. Its methods block, and raise a `FluvialError` if a server is silent.
 
     Attributes:
         awaited: the views that must have published the erasure before `finish`.
@@ -230,8 +232,8 @@ class ViewErasure:
                 for topic in task_topics
                 if read_content(place, topic)
             ),
-            *(_FORMER_COPIES if self._marked else ()),
-            *(list_former_folders(storage) if storage else ()),
+            *(_REPLACED_COPIES if self._marked else ()),
+            *(list_other_folders(storage) if storage else ()),
             *self._unreached,
             *(
                 Remaining(
@@ -266,9 +268,9 @@ class ViewErasure:
                 "you delete them from the table {}. They hold keys of the view, which may come from the erased records"
             )
             if view.declared.alert:
-                yield Remaining(f"former alerts of {view.name}", until.format(ALERTS_TABLE))
+                yield Remaining(f"old alerts of {view.name}", until.format(ALERTS_TABLE))
             if view.time:
-                yield Remaining(f"former series of {view.name}", until.format(CATALOGUE))
+                yield Remaining(f"old series of {view.name}", until.format(CATALOGUE))
         for place in self._archives:
             topics = _list_side_topics(view)
             # What has replaced a row from before a gap is unknown.
@@ -317,12 +319,12 @@ class ViewErasure:
         }
         return MarkedViews(self._subject.field, generations)
 
-    def remove_former_files(self) -> list[Remaining]:
+    def remove_replaced_files(self) -> list[Remaining]:
         """Remove the files that the awaited tables and views have replaced. Return what has to stay for now."""
         steps: list[TableStep | PlannedView] = [*self.awaited_tables, *self.awaited]
         has_rewritten_files = steps or self._unreached_saved_rows or self._has_replaced_saved_rows
-        former_files = remove_former_files(self._settings, steps, self._mark_offsets) if has_rewritten_files else []
-        return [*former_files, *self._unreached_saved_rows]
+        replaced_files = remove_replaced_files(self._settings, steps, self._mark_offsets) if has_rewritten_files else []
+        return [*replaced_files, *self._unreached_saved_rows]
 
     def finish(self) -> list[Found]:
         """Clean histories, the catalogue of series and tables without a view. Return the rows that still have the id."""
@@ -454,8 +456,8 @@ class ViewErasure:
             async for batch in source.read(unsearched):
                 task = batch.partition
                 records = batch.columns()
-                _, former_end = before[task]
-                is_new_mark = (records.value.length < 0) & (records.offset >= former_end)
+                _, previous_end = before[task]
+                is_new_mark = (records.value.length < 0) & (records.offset >= previous_end)
                 marks = read_erasure_marks(records, np.flatnonzero(is_new_mark))
                 ends[task] = next((at for at, other in marks.items() if other == mark), ends[task])
                 arrivals += self._search_task(before_offset(records, ends[task]), table, matcher)
@@ -481,5 +483,5 @@ class ViewErasure:
 
 def _list_side_topics(view: PlannedView) -> list[str]:
     """Return the topics with a view's shuffled rows and dead letters, also those of its earlier plans."""
-    dead_letter_topics = {topic for version in view.versions for topic in list_report_topics(version)}
-    return sorted({view.shuffle_topic, view.original.shuffle_topic, *dead_letter_topics})
+    dead_letter_topics = {topic for version in (as_first_plan(view), view) for topic in list_report_topics(version)}
+    return sorted({view.shuffle_topic, view.own_shuffle_topic, *dead_letter_topics})

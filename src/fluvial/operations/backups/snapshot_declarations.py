@@ -72,9 +72,9 @@ def use_declarations_of(
     copies = {path: _name_copy(path) for path in contents if path.exists()}
     for path in contents:
         fate = f"Yours is kept as {copies[path]}" if path in copies else "It is missing now"
-        tell(f"{path} gets its former text. {fate}.")
+        tell(f"{path} gets its old text. {fate}.")
     if ask is not None:
-        ask("Put the former files back?")
+        ask("Put the old files back?")
     rebuilds = read_deployment(settings).rebuilds
     with ExitStack() as rollback:
         for path, content in contents.items():
@@ -85,18 +85,18 @@ def use_declarations_of(
                 _write(path, content)
             except OSError as error:
                 raise _refuse(snapshot, f"cannot write {error.filename or path}: {error.strerror}") from None
-        former, problem = load_and_compare(settings, snapshot)
-        if former is None or problem:
-            raise _refuse(snapshot, f"also with the former text of {', '.join(map(str, contents))}, {problem}")
-        if added := [name for name in _list_names(present) if name not in _list_names(former)]:
+        old, problem = load_and_compare(settings, snapshot)
+        if old is None or problem:
+            raise _refuse(snapshot, f"also with the old text of {', '.join(map(str, contents))}, {problem}")
+        if added := [name for name in _list_names(present) if name not in _list_names(old)]:
             tell(
-                f"The former files lack {', '.join(added)}, which will get no more changes. Their rows stay. "
+                f"The old files lack {', '.join(added)}, which will get no more changes. Their rows stay. "
                 "To keep them running, decline the plan, and take only the mistake out of your files."
             )
         if any(path.suffix == ".py" for path in contents):
             tell("Workers on other machines need the Python files too, before the plan is carried out.")
         try:
-            yield former
+            yield old
         except BaseException:
             with suppress(FluvialError):
                 if read_deployment(settings).rebuilds != rebuilds:  # the next `apply` must continue with them
@@ -105,12 +105,12 @@ def use_declarations_of(
         rollback.pop_all()
 
 
-def match_files(paths: Sequence[Path], former_names: Collection[str]) -> dict[Path, str]:
-    """Return the counterpart of each present file that shares one of the `_FEATURES` with exactly one former file."""
+def match_files(paths: Sequence[Path], snapshot_names: Collection[str]) -> dict[Path, str]:
+    """Return the counterpart of each present file that shares one of the `_FEATURES` with exactly one old file."""
     counterparts: dict[Path, str] = {}
     for describe in _FEATURES:
         free_paths = [path for path in paths if path not in counterparts]
-        free_names = [name for name in former_names if name not in counterparts.values()]
+        free_names = [name for name in snapshot_names if name not in counterparts.values()]
         for path in free_paths:
             rivals = [other for other in free_paths if describe(other) == describe(path)]
             names = [name for name in free_names if describe(Path(name)) == describe(path)]

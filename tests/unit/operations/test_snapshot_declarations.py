@@ -1,4 +1,4 @@
-"""An undo puts the former files back, and reverts that unless its plan has begun."""
+"""An undo puts the old files back, and reverts that unless its plan has begun."""
 
 import os
 import sys
@@ -9,8 +9,8 @@ import pytest
 
 from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.errors import StorageError
-from fluvial.operations.backups import former_files
-from fluvial.operations.backups.former_files import match_files, use_declarations_of
+from fluvial.operations.backups import snapshot_declarations
+from fluvial.operations.backups.snapshot_declarations import match_files, use_declarations_of
 from fluvial.settings import Settings
 from support.settings import configured
 
@@ -26,15 +26,15 @@ class Undoing:
     def __init__(self, monkeypatch):
         self.lines = []
         self.deployment = DeploymentRecord()
-        monkeypatch.setattr(former_files, "read_deployment", lambda _: self.deployment)
-        monkeypatch.setattr(former_files, "list_other_declarations", self._list_differences)
+        monkeypatch.setattr(snapshot_declarations, "read_deployment", lambda _: self.deployment)
+        monkeypatch.setattr(snapshot_declarations, "list_other_declarations", self._list_differences)
 
     def _list_differences(self, _, catalog):
         return [] if "texts" in catalog.results else ["view texts"]
 
-    def open(self, former_texts, names="views.sql", ask=None):
+    def open(self, old_texts, names="views.sql", ask=None):
         settings = configured(Settings(), worker={"declarations": names, "shipped": False})
-        snapshot = SimpleNamespace(declarations=former_texts, summary=SimpleNamespace(id="ID"))
+        snapshot = SimpleNamespace(declarations=old_texts, summary=SimpleNamespace(id="ID"))
         return use_declarations_of(settings, snapshot, self.lines.append, ask)
 
 
@@ -78,7 +78,7 @@ def test_declining_leaves_all_as_it_was(undoing, ask):
     assert read_folder() == before
 
 
-def test_former_files_stay_once_a_rebuild_has_begun(undoing):
+def test_old_files_stay_once_a_rebuild_has_begun(undoing):
     def begin_rebuild():
         undoing.deployment = DeploymentRecord(rebuilds={"texts": Rebuild("", 1)})
         raise KeyboardInterrupt
