@@ -246,8 +246,8 @@ def _detail(error: Exception) -> str:
     return str(wrapped.str()) if hasattr(wrapped, "str") else str(error)
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _version(is_requested: bool) -> None:
+    if is_requested:
         typer.echo(f"fluvial {__version__}")
         raise typer.Exit
 

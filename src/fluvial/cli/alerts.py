@@ -69,15 +69,17 @@ def list_(
     begin, end = (None if text is None else parse_time(text, now) for text in (since, until))
     with connected(settings.cassandra, "read") as session:
         keyspace = settings.cassandra.keyspace
-        wanted = rules or sorted(declared | set(rules_with_alerts(session, keyspace)))
-        found = list_alerts(session, keyspace, wanted, AlertRanges.from_bounds(begin, end, now), key=key, state=state)
+        rule_names = rules or sorted(declared | set(rules_with_alerts(session, keyspace)))
+        listed = list_alerts(
+            session, keyspace, rule_names, AlertRanges.from_bounds(begin, end, now), key=key, state=state
+        )
     if fmt == "json":
-        for row in found.to_pylist():
+        for row in listed.to_pylist():
             sys.stdout.write(json.dumps(json.loads(body_of(row)), ensure_ascii=False) + "\n")
-    elif len(found):
-        _show(found, declared)
+    elif len(listed):
+        _show(listed, declared)
     else:
-        typer.echo("no alerts found" + ("" if wanted else ": no rules are declared"), err=True)
+        typer.echo("no alerts found" + ("" if rule_names else ": no rules are declared"), err=True)
 
 
 @alerts.command()
@@ -103,7 +105,7 @@ def notify(
     run_service(settings, run_notifier(settings))
 
 
-def _show(found: "pa.Table", declared: set[str]) -> None:
+def _show(listed: "pa.Table", declared: set[str]) -> None:
     from fluvial.base.output.tabular import printable
     from fluvial.base.query import iso
 
@@ -119,7 +121,7 @@ def _show(found: "pa.Table", declared: set[str]) -> None:
             *("" if math.isnan(r[name]) else f"{r[name]:.6g}" for name in ("value", "bound", "peak")),
             iso(r["resolved_at"]) if r["resolved_at"] else "",
         )
-        for r in found.to_pylist()
+        for r in listed.to_pylist()
     ]
     for line in aligned_lines([heads, *rows]):
         typer.echo(line)

@@ -187,10 +187,12 @@ def _verify(kafka: "KafkaSettings", topics: list[str], place: str, partitions: r
     from fluvial.base.archive.storage import ArchiveError
 
     with progress() as report:
-        found = asyncio.run(compare_with_log(kafka, topics, place, report, partitions))
-    rows = [(c.topic, f"{c.equal:,}", f"{c.archived_only:,}", f"{c.waiting:,}", len(c.differences)) for c in found]
+        comparisons = asyncio.run(compare_with_log(kafka, topics, place, report, partitions))
+    rows = [
+        (c.topic, f"{c.equal:,}", f"{c.archived_only:,}", f"{c.waiting:,}", len(c.differences)) for c in comparisons
+    ]
     typer.echo(columns(("TOPIC", "EQUAL", "ONLY ARCHIVED", "NOT YET ARCHIVED", "DIFFERENCES"), rows))
-    if differences := [text for c in found for text in c.differences]:
+    if differences := [text for c in comparisons for text in c.differences]:
         raise ArchiveError(
             "; ".join(differences),
             hint="archive the topic into another directory while Kafka still has the records, and keep this one",

@@ -276,5 +276,5 @@ def program_name() -> str:
     called = sys.argv[0]
     if Path(called).name == "__main__.py":
         return f"{shlex.quote(sys.executable)} -m fluvial"
-    found = shutil.which("fluvial")
-    return "fluvial" if found and Path(found).samefile(called) else shlex.quote(called)
+    path = shutil.which("fluvial")
+    return "fluvial" if path and Path(path).samefile(called) else shlex.quote(called)

@@ -152,9 +152,9 @@ def partition_range(text: str | None) -> range:
 
     if text is None:
         return EVERY_PARTITION
-    if found := re.fullmatch(r"([0-9]{1,9})(?:-([0-9]{0,9}))?", text):
-        last = found[1] if found[2] is None else found[2]
-        if selected := EVERY_PARTITION[int(found[1]) : int(last) + 1 if last else None]:
+    if match := re.fullmatch(r"([0-9]{1,9})(?:-([0-9]{0,9}))?", text):
+        last = match[1] if match[2] is None else match[2]
+        if selected := EVERY_PARTITION[int(match[1]) : int(last) + 1 if last else None]:
             return selected
     raise typer.BadParameter("use a range such as 0-15, 16- or 3", param_hint="--partitions")
 
@@ -369,6 +369,6 @@ def _resolved(session: "Any", keyspace: str, base: str, span: "Any", max_points:
     known = {t.name: t for t in tables}
     if base in known:
         base = base.rpartition("_")[0] or base
-    found = resolve(tables, base, span, max_points)
-    typer.echo(f"{base}: rows of {found.name}.", err=True)
-    return found
+    resolved = resolve(tables, base, span, max_points)
+    typer.echo(f"{base}: rows of {resolved.name}.", err=True)
+    return resolved

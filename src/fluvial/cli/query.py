@@ -148,9 +148,9 @@ def query(
         _wait_for_view(settings, table, timeout)
     else:
         warn_without_effect({"--timeout": timeout}, "without --wait")
-    found = _answer(settings, request, form, plot, output)
+    planned = _answer(settings, request, form, plot, output)
     if cassandra.results_archive and start is not None:
-        report_expired_rows(found)
+        report_expired_rows(planned)
 
 
 def _wait_for_view(settings: "Settings", table: str, timeout: float | None) -> None:
@@ -231,29 +231,29 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
         local_request = with_view_zone(session, settings.cassandra.keyspace, request)
         # Programs read the other formats, and get UTC unless they ask for a zone.
         shown_zone = local_request.zone if fmt == "table" else request.zone
-        found = plan_request(session, settings.cassandra.keyspace, local_request, datetime.now(UTC))
-        if plot and found.table.time not in ("", *found.columns):
-            found = replace(found, columns=(found.table.time, *found.columns))
-        batches = _read_batches(session, found, request)
+        planned = plan_request(session, settings.cassandra.keyspace, local_request, datetime.now(UTC))
+        if plot and planned.table.time not in ("", *planned.columns):
+            planned = replace(planned, columns=(planned.table.time, *planned.columns))
+        batches = _read_batches(session, planned, request)
         if fmt != "table" and not plot and not request.latest:
-            schema = in_zone(schema_of(found).empty_table(), shown_zone).schema
+            schema = in_zone(schema_of(planned).empty_table(), shown_zone).schema
             if write_stream((in_zone(batch, shown_zone) for batch in batches), schema, fmt, output) == 0:
-                report_no_rows(session, found, None)
-            return found
-        schema = schema_of(found)
-        data = read_all(session, found, request.latest) if request.latest else pa.Table.from_batches(batches, schema)
+                report_no_rows(session, planned, None)
+            return planned
+        schema = schema_of(planned)
+        data = read_all(session, planned, request.latest) if request.latest else pa.Table.from_batches(batches, schema)
         if len(data) == 0:
-            report_no_rows(session, found, request.latest)
+            report_no_rows(session, planned, request.latest)
     shown = in_zone(data, shown_zone)
     if output is not None:
         with atomic_file(output) as file:
             write(shown, fmt, file)
         typer.echo(f"{len(data):,} rows written to {output}.", err=True)
     if plot and len(data):
-        draw_in_terminal(data, found, request.columns)
+        draw_in_terminal(data, planned, request.columns)
     elif output is None and not plot and (len(data) or fmt != "table"):
         write(shown, fmt, sys.stdout.buffer)
-    return found
+    return planned
 
 
 def _read_batches(session: "Any", query: "Query", request: QueryRequest) -> "Iterator[pa.RecordBatch]":
@@ -321,16 +321,16 @@ def plot(
     cassandra = settings_for({}).cassandra
     with connected(cassandra, "read") as session:
         request = with_view_zone(session, cassandra.keyspace, request)
-        found = plan_request(session, cassandra.keyspace, _with_band(request), datetime.now(UTC))
-        _check_series_count(len(found.keys))
-        data = read_all(session, found, latest)
+        planned = plan_request(session, cassandra.keyspace, _with_band(request), datetime.now(UTC))
+        _check_series_count(len(planned.keys))
+        data = read_all(session, planned, latest)
         if len(data) == 0:
-            report_no_rows(session, found, latest)
+            report_no_rows(session, planned, latest)
             return
     if output is None:
-        draw_in_terminal(data, found, request.columns, title)
+        draw_in_terminal(data, planned, request.columns, title)
         return
-    _draw_image(data, found, request.columns, output, title)
+    _draw_image(data, planned, request.columns, output, title)
 
 
 def draw_in_terminal(data: "pa.Table", query: "Query", columns: "Sequence[str]", title: str | None = None) -> None:
@@ -344,13 +344,13 @@ def draw_in_terminal(data: "pa.Table", query: "Query", columns: "Sequence[str]",
 
     size = shutil.get_terminal_size((100, 30))
     console = Console(highlight=False, soft_wrap=True)
-    found = _series(data, query)
-    for name, rows in found:
+    all_series = _series(data, query)
+    for name, rows in all_series:
         lines = draw_text(
             plot_series(rows, query.table.time, columns or _default_columns(query.table)),
             width=size.columns,
             height=max(min(ROWS_OF_TEXT, size.lines - 4), 4),
-            title=title if title and len(found) == 1 else f"{title or query.table.name} {name}",
+            title=title if title and len(all_series) == 1 else f"{title or query.table.name} {name}",
         )
         for line in lines:
             text = Text(line)
@@ -401,18 +401,18 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
     if t.key and not any(query.keys):
         parts = " ".join(name.upper() for name, _ in t.key)
         raise PlotError(f"a chart of {t.name} needs a key", hint=f"fluvial plot {t.name} {parts}")
-    found = []
+    all_series = []
     for key in query.keys:
         named = {name: str(value) for (name, _), value in zip(t.key, key, strict=True) if name in data.column_names}
         rows = data if len(query.keys) == 1 else _only(data, named)
         if not others:
-            found += [(" ".join(map(str, key)), rows)] if len(rows) else []
+            all_series += [(" ".join(map(str, key)), rows)] if len(rows) else []
             continue
         for other in sorted({tuple(row.values()) for row in rows.select(others).to_pylist()}):
             named = dict(zip(others, other, strict=True))
-            found.append((" ".join(map(str, (*key, *other))), _only(rows, named)))
-    _check_series_count(len(found))
-    return found
+            all_series.append((" ".join(map(str, (*key, *other))), _only(rows, named)))
+    _check_series_count(len(all_series))
+    return all_series
 
 
 def _as_plotted(rows: "pa.Table", table: "QueryTable", labels: "Sequence[str]") -> "pa.Table":
@@ -464,13 +464,13 @@ def tables(fmt: ListFormatOption = "table") -> None:
 
     cassandra = settings_for({}).cassandra
     with connected(cassandra, "read") as session:
-        found = describe_tables(session, cassandra.keyspace)
+        described = describe_tables(session, cassandra.keyspace)
     if fmt == "table":
-        width = max((len(t.name) for t in found), default=0)
-        for t in found:
+        width = max((len(t.name) for t in described), default=0)
+        for t in described:
             typer.echo(f"{t.name:<{width}}  {' '.join(name.upper() for name, _ in t.key)}")
         return
-    _show(_as_rows(found), fmt)
+    _show(_as_rows(described), fmt)
 
 
 def series(
@@ -522,9 +522,9 @@ def series(
             warn_without_effect({"--after": after}, "with --site")
             if table is not None:
                 raise QueryError("--site reads site_day and takes no view", hint=f"fluvial series --site {site}")
-            found = _of_site(session, keyspace, site, limit)
-            _show(found, fmt)
-            if len(found) == limit:
+            entries = _of_site(session, keyspace, site, limit)
+            _show(entries, fmt)
+            if len(entries) == limit:
                 typer.echo(f"Showing the first {limit:,}; use --limit for more.", err=True)
         elif table is None:
             warn_without_effect({"--after": after, "--limit": limit != SERIES}, "without a view")
@@ -533,10 +533,10 @@ def series(
             from fluvial.base.query.views.listed_keys import name_series
 
             described = describe_table(session, keyspace, table)
-            found = listed(session, keyspace, table=table, prefix=prefix, after=after, limit=limit)
-            _show(_with_text(name_series(session, described, found)), fmt)
-            if len(found) == limit:
-                last = shlex.quote(_with_text(found)["key"][-1].as_py())
+            entries = listed(session, keyspace, table=table, prefix=prefix, after=after, limit=limit)
+            _show(_with_text(name_series(session, described, entries)), fmt)
+            if len(entries) == limit:
+                last = shlex.quote(_with_text(entries)["key"][-1].as_py())
                 typer.echo(f"Showing the first {limit:,}; continue with --after {last}, or use --limit.", err=True)
 
 
@@ -567,13 +567,13 @@ def _as_rows(tables: "list[QueryTable]") -> "pa.Table":
     )
 
 
-def _with_text(found: "pa.Table") -> "pa.Table":
+def _with_text(entries: "pa.Table") -> "pa.Table":
     import pyarrow as pa
 
     from fluvial.base.query import key_text
 
-    keys = pa.array([key_text(key) for key in found["key"].to_pylist()], pa.string())
-    return found.set_column(0, "key", keys)
+    keys = pa.array([key_text(key) for key in entries["key"].to_pylist()], pa.string())
+    return entries.set_column(0, "key", keys)
 
 
 def _counts(session: "Any", keyspace: str, names: list[str]) -> "pa.Table":
@@ -609,7 +609,7 @@ def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table"
     return read(session, plan(shape, [[site]], span, columns=columns, limit=limit))
 
 
-def _show(found: "pa.Table", fmt: ListFormat) -> None:
+def _show(rows: "pa.Table", fmt: ListFormat) -> None:
     from fluvial.base.output.tabular import write
 
-    write(found, fmt, sys.stdout.buffer)
+    write(rows, fmt, sys.stdout.buffer)

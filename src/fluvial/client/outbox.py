@@ -176,14 +176,14 @@ class Outbox:
         kept = [(w.number, w.topic, w.event, reason) for w, reason in rejected]
 
         def forget() -> int:
-            found = self._store.executemany("DELETE FROM events WHERE number = ?", done)
-            if found < len(done):
-                self._add("dropped", found - len(done))
+            cursor = self._store.executemany("DELETE FROM events WHERE number = ?", done)
+            if cursor < len(done):
+                self._add("dropped", cursor - len(done))
             if kept:
                 self._store.executemany("INSERT OR REPLACE INTO rejected VALUES (?, ?, ?, ?)", kept)
                 self._store.execute(FORGET_REFUSED, (REFUSED_KEPT,))
                 self._add("refused", len(kept))
-            return found
+            return cursor
 
         with self._changed:
             self._waiting -= self._store.forget(forget)
@@ -192,8 +192,8 @@ class Outbox:
     def rejected(self) -> list[tuple[BufferedEvent, str]]:
         """Return the permanently rejected events (the newest 10,000), with the reasons."""
         with self._changed:
-            found = self._store.execute("SELECT number, topic, event, reason FROM rejected ORDER BY number")
-            return [(BufferedEvent(*r[:3]), r[3]) for r in found]
+            cursor = self._store.execute("SELECT number, topic, event, reason FROM rejected ORDER BY number")
+            return [(BufferedEvent(*r[:3]), r[3]) for r in cursor]
 
     @property
     def refused(self) -> int:

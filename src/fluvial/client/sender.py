@@ -55,10 +55,10 @@ class Response(NamedTuple):
     def json(self) -> dict[str, Any]:
         """Return the object in the body; an empty one if there is none."""
         try:
-            found = json.loads(self.body)
+            document = json.loads(self.body)
         except ValueError:
             return {}
-        return found if isinstance(found, dict) else {}
+        return document if isinstance(document, dict) else {}
 
     def detail(self) -> str:
         """Return the reason of an error."""
@@ -228,11 +228,11 @@ class Sender:
         except (OSError, HTTPException) as e:
             fail = self._ask_again if gateway.was_reached else self._failed
             return fail(f"{gateway.url}: {type(e).__name__}: {e}", failures)
-        found = answer.json()
+        document = answer.json()
         # A proxy or another server cannot validate events: what it rejects is kept.
-        wrong = answer.status in BATCH_ERRORS and str(found.get("type")).startswith(PROBLEMS)
-        if answer.status == 200 or (wrong and found.get("rejected")):
-            return self._settle(batch, found)
+        wrong = answer.status in BATCH_ERRORS and str(document.get("type")).startswith(PROBLEMS)
+        if answer.status == 200 or (wrong and document.get("rejected")):
+            return self._settle(batch, document)
         if (wrong or answer.status in SIZE_ERRORS) and len(batch) > 1:
             self._most, self._fits, self._unsettled = max(1, len(batch) // 2), 0, []
             return 0.0
@@ -241,7 +241,7 @@ class Sender:
             self._unsettled = []
             return None
         why = f"{gateway.url}: {answer.status} {answer.detail()}"
-        if str(found.get("type")) in UNKNOWN_OUTCOMES:
+        if str(document.get("type")) in UNKNOWN_OUTCOMES:
             return self._ask_again(why, failures, answer.retry_after)
         if answer.status in CALLER_ERRORS:
             log.error("%s; the events stay in the buffer", why)
@@ -252,11 +252,11 @@ class Sender:
             return 0.0
         return delay
 
-    def _settle(self, batch: list[BufferedEvent], found: dict[str, Any]) -> float | None:
-        places = {r["index"]: r["reason"] for r in found.get("rejected", []) if isinstance(r, dict)}
+    def _settle(self, batch: list[BufferedEvent], document: dict[str, Any]) -> float | None:
+        places = {r["index"]: r["reason"] for r in document.get("rejected", []) if isinstance(r, dict)}
         rejected = [(w, str(places[i])) for i, w in enumerate(batch) if i in places]
         accepted = [w for i, w in enumerate(batch) if i not in places]
-        if found.get("accepted") != len(accepted):
+        if document.get("accepted") != len(accepted):
             return self._failed("the gateway's response does not account for all events", 5)
         numbering = self._numberings[batch[0].topic]
         forms = {

@@ -269,20 +269,20 @@ def cached[T](function: Callable[[], Awaitable[T]], seconds: float) -> Callable[
     return answer
 
 
-def raise_open_file_limit(wanted: int) -> None:
-    """Raise this process's limit to ``wanted`` or the allowed maximum; log a warning if that is less."""
-    if (limit := _allow_open_files(wanted)) < wanted:
+def raise_open_file_limit(needed: int) -> None:
+    """Raise this process's limit to ``needed`` or the allowed maximum; log a warning if that is less."""
+    if (limit := _allow_open_files(needed)) < needed:
         log.warning(
             "only %d files may be open here, but max_connections needs %d: lower it, or raise `ulimit -n`",
             limit,
-            wanted,
+            needed,
         )
 
 
-def _allow_open_files(wanted: int) -> int:
+def _allow_open_files(needed: int) -> int:
     """Raise the soft limit towards a number. Return how much of it is allowed."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    limit = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
     if soft != resource.RLIM_INFINITY and soft < limit:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
     return limit

@@ -195,8 +195,8 @@ def _ready(worker: Worker, sink: Sink, copiers: Copiers) -> ReadinessCheck:
     parts = {"worker": worker.not_ready_reason, "sink": sink.not_ready_reason, "copier": copiers.not_ready_reason}
 
     def why_not_ready() -> str | None:
-        found = {name: part() for name, part in parts.items()}
-        return "; ".join(f"{name}: {why}" for name, why in found.items() if why) or None
+        reasons = {name: part() for name, part in parts.items()}
+        return "; ".join(f"{name}: {why}" for name, why in reasons.items() if why) or None
 
     return why_not_ready
 

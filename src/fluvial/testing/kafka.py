@@ -134,8 +134,8 @@ class SimulatedKafka:
     def partition_of(self, topic: str, key: bytes | None) -> int:
         """Return the partition of a record: the one that a Java client chooses, or a random one without a key."""
         count = len(self.topics[topic])
-        found = NO_KEY if key is None else int(partition_for(one_span(key), count)[0])
-        return self.rng.randrange(count) if found == NO_KEY else found
+        partition = NO_KEY if key is None else int(partition_for(one_span(key), count)[0])
+        return self.rng.randrange(count) if partition == NO_KEY else partition
 
     def fetch(self, topic: str, partition: int, offset: int, limit: int) -> tuple[list[PlainRecord], int]:
         """Return up to ``limit`` records from an offset, and the next offset to fetch."""

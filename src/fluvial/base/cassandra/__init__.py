@@ -304,11 +304,11 @@ def _refused(error: NoHostAvailable, settings: CassandraSettings, where: str) ->
 
 def _require_datacenter(cluster: Cluster, settings: CassandraSettings, where: str) -> None:
     """Raise an error if the cluster responded, but has no node in the configured data centre."""
-    found = sorted({h.datacenter for h in cluster.metadata.all_hosts() if h.datacenter})
-    if found and settings.local_datacenter not in found:
+    datacenters = sorted({h.datacenter for h in cluster.metadata.all_hosts() if h.datacenter})
+    if datacenters and settings.local_datacenter not in datacenters:
         raise CassandraError(
-            f"Cassandra at {where} has no data centre {settings.local_datacenter}; it has {', '.join(found)}",
-            hint=f"set cassandra.local_datacenter={found[0]}",
+            f"Cassandra at {where} has no data centre {settings.local_datacenter}; it has {', '.join(datacenters)}",
+            hint=f"set cassandra.local_datacenter={datacenters[0]}",
         )
 
 

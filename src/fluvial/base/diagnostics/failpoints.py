@@ -78,17 +78,17 @@ def arm(environ: Mapping[str, str]) -> None:
     """
     _armed.clear()
     for clause in filter(None, (c.strip() for c in environ.get(VARIABLE, "").split(","))):
-        found = _CLAUSE.fullmatch(clause)
-        if found is None:
+        match = _CLAUSE.fullmatch(clause)
+        if match is None:
             raise SettingsError(
                 f"{VARIABLE}: {clause!r} is not a failpoint", hint="use NAME=kill|raise|pause:SECONDS[@N]"
             )
-        if found["name"] not in NAMES:
+        if match["name"] not in NAMES:
             raise SettingsError(
-                f"{VARIABLE}: unknown failpoint {found['name']}", hint=f"available: {', '.join(sorted(NAMES))}"
+                f"{VARIABLE}: unknown failpoint {match['name']}", hint=f"available: {', '.join(sorted(NAMES))}"
             )
-        action = found["action"].partition(":")[0]
-        _armed[found["name"]] = _Point(action, float(found["seconds"] or 0), int(found["at"] or 1))
+        action = match["action"].partition(":")[0]
+        _armed[match["name"]] = _Point(action, float(match["seconds"] or 0), int(match["at"] or 1))
 
 
 def hit(name: str) -> None:

@@ -220,10 +220,10 @@ class ArrayHistogram:
         """Count many values."""
         if not len(values):
             return
-        found = np.bincount(np.searchsorted(self._edges, values), minlength=len(self._counts)).tolist()
+        new_counts = np.bincount(np.searchsorted(self._edges, values), minlength=len(self._counts)).tolist()
         total = float(values.sum())
         with self._lock:
-            self._counts = [a + b for a, b in zip(self._counts, found, strict=True)]
+            self._counts = [a + b for a, b in zip(self._counts, new_counts, strict=True)]
             self._sum += total
 
     def cumulative(self) -> tuple[list[tuple[str, float]], float]:
@@ -305,9 +305,9 @@ def _prometheus_family(family: MetricFamily) -> Metric:
     name = family.name
     if name.kind == "histogram":
         histograms = HistogramMetricFamily(name.name, name.help, labels=name.labels)
-        for labels, found in sorted(family.samples.items()):
-            assert isinstance(found, ArrayHistogram)
-            buckets, total = found.cumulative()
+        for labels, sample in sorted(family.samples.items()):
+            assert isinstance(sample, ArrayHistogram)
+            buckets, total = sample.cumulative()
             histograms.add_metric(labels, buckets, total)
         return histograms
     prometheus = (

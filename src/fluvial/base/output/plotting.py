@@ -173,8 +173,8 @@ def _distinct_times(series: PlotSeries) -> int:
 
 def _numbers(table: pa.Table, name: str) -> F64:
     """Return the numbers of a column; null becomes NaN."""
-    found: F64 = table.column(name).cast(pa.float64(), safe=False).to_numpy()
-    return found
+    numbers: F64 = table.column(name).cast(pa.float64(), safe=False).to_numpy()
+    return numbers
 
 
 def _early(table: pa.Table) -> Mask:
@@ -216,10 +216,10 @@ def draw_image(
     early = False
     instants = set()
     for i, (_, rows) in enumerate(series):
-        found = plot_series(rows, time, columns)
-        instants |= {int(found.time_ms[0]), int(found.time_ms[-1])}
-        early |= _draw(axes, found, COLOURS[i % len(COLOURS)], step_ms)
-        label = found.name
+        plotted = plot_series(rows, time, columns)
+        instants |= {int(plotted.time_ms[0]), int(plotted.time_ms[-1])}
+        early |= _draw(axes, plotted, COLOURS[i % len(COLOURS)], step_ms)
+        label = plotted.name
     locator = ticks.AutoDateLocator(tz="UTC")
     axes.xaxis.set_major_locator(locator)
     axes.xaxis.set_major_formatter(ticks.ConciseDateFormatter(locator, tz="UTC"))
@@ -264,8 +264,8 @@ def _draw(axes: Any, s: PlotSeries, colour: str, step_ms: int | None) -> bool:
 
 
 def _blank(values: F64, kept: Mask, cut: Any) -> F64:
-    found = np.where(kept, values, np.nan)
-    return np.insert(found, cut, np.nan) if len(cut) else found
+    blanked = np.where(kept, values, np.nan)
+    return np.insert(blanked, cut, np.nan) if len(cut) else blanked
 
 
 def _breaks(s: PlotSeries, step_ms: int | None) -> Any:

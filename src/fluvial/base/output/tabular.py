@@ -202,7 +202,7 @@ def _text(value: Any) -> str:
 
 def printable(text: str) -> str:
     """Return a text that is safe on a terminal: line breaks and control characters become ``\\n`` and ``\\x1b``."""
-    return _CONTROL.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 def _plain(table: pa.Table) -> pa.Table:

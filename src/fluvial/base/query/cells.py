@@ -132,13 +132,13 @@ def load() -> None:
 
 
 def _require_same(page: RawPage, columns: Sequence[tuple[str, str]]) -> None:
-    found = [(name, kind.cql_parameterized_type()) for name, kind in page.columns]
-    if [name for name, _ in found] != [name for name, _ in columns] or any(
+    actual = [(name, kind.cql_parameterized_type()) for name, kind in page.columns]
+    if [name for name, _ in actual] != [name for name, _ in columns] or any(
         is_fixed and a != b
-        for (_, a), (_, b) in zip(found, columns, strict=True)
+        for (_, a), (_, b) in zip(actual, columns, strict=True)
         for is_fixed in [a in _WIDTHS or b in _WIDTHS]
     ):
-        raise QueryError(f"the table has changed: it has {found}, not {list(columns)}", hint="retry in a new session")
+        raise QueryError(f"the table has changed: it has {actual}, not {list(columns)}", hint="retry in a new session")
 
 
 def _fixed(kind: str, values: I64, valid: Mask) -> pa.Array:

@@ -246,9 +246,9 @@ class Query:
     def fetched(self) -> tuple[str, ...]:
         """The columns to read: the clustering columns, and the result's columns except for the partition key."""
         t = self.table
-        wanted = set(self.columns) - set(t.partition_columns)
+        needed = set(self.columns) - set(t.partition_columns)
         # In the table's order, so that there are fewer statements to prepare.
-        return tuple(dict.fromkeys((t.time, *t.then, *(name for name, _ in t.columns if name in wanted))))
+        return tuple(dict.fromkeys((t.time, *t.then, *(name for name, _ in t.columns if name in needed))))
 
 
 def plan(
@@ -328,15 +328,15 @@ def buckets_of(query: Query) -> list[date]:
         return []
     first, last = query.range.begin.date(), (query.range.end - timedelta(milliseconds=1)).date()
     most = MAX_READS // len(query.keys)
-    found = list(islice(_buckets(first, last, query.table.bucket), most + 1))
-    if len(found) > most:
+    buckets = list(islice(_buckets(first, last, query.table.bucket), most + 1))
+    if len(buckets) > most:
         many = len(query.keys) > 1
         raise QueryTooLargeError(
             f"the range has more than {most:,} {query.table.bucket}s"
             + (f" of {len(query.keys):,} keys, each of which is a read" if many else ", each of which is a read"),
             hint="use a shorter range" + (" or fewer keys" if many else ""),
         )
-    return found if query.order == "oldest" else found[::-1]
+    return buckets if query.order == "oldest" else buckets[::-1]
 
 
 def key_text(key: Sequence[Any]) -> str:

@@ -122,11 +122,11 @@ def read_latest(session: Any, query: Query, count: int) -> pa.Table:
         raise query.table.refuse_time("no row is the latest")
     span = TimeRange(EARLIEST, query.range.end)
     newest = replace(query, range=span, order="newest", limit=count, after=None, prefers_view_order=False)
-    found = []
+    latest = []
     for key in query.keys:
         rows = read(session, replace(newest, keys=(key,)))
-        found.append(rows if query.order == "newest" else rows.take(np.arange(len(rows))[::-1]))
-    return pa.concat_tables(found)
+        latest.append(rows if query.order == "newest" else rows.take(np.arange(len(rows))[::-1]))
+    return pa.concat_tables(latest)
 
 
 def schema_of(query: Query) -> pa.Schema:

@@ -57,8 +57,8 @@ def describe_tables(session: Any, keyspace: str) -> list[QueryTable]:
     spaces = session.cluster.metadata.keyspaces
     if keyspace not in spaces:
         raise QueryError(f"Cassandra has no keyspace {keyspace}", hint="`fluvial init` creates it")
-    found = [describe_stored(keyspace, t) for name, t in spaces[keyspace].tables.items() if name not in _INTERNAL]
-    return sorted((t for t in found if t is not None), key=lambda t: t.name)
+    described = [describe_stored(keyspace, t) for name, t in spaces[keyspace].tables.items() if name not in _INTERNAL]
+    return sorted((t for t in described if t is not None), key=lambda t: t.name)
 
 
 def reload_tables(session: Any) -> None:
@@ -158,13 +158,13 @@ def _describe_commented(keyspace: str, name: str, comment: str) -> ViewQueryTabl
     return describe_view(keyspace, name, layout, ReadingHints.from_comment(comment, layout)) if layout else None
 
 
-def describe_stored(keyspace: str, found: Any) -> QueryTable | None:
+def describe_stored(keyspace: str, stored: Any) -> QueryTable | None:
     """Return a table from the driver's description; None if it cannot be queried by key and time."""
-    if view := _describe_commented(keyspace, found.name, found.options.get("comment") or ""):
+    if view := _describe_commented(keyspace, stored.name, stored.options.get("comment") or ""):
         return view
-    types = {c.name: c.cql_type for c in found.columns.values()}
-    key = [c.name for c in found.partition_key]
-    clustering = [c.name for c in found.clustering_key]
+    types = {c.name: c.cql_type for c in stored.columns.values()}
+    key = [c.name for c in stored.partition_key]
+    clustering = [c.name for c in stored.clustering_key]
     bucket: Literal["day", "month"] | None
     if key[-1] in ("day", "month") and types[key[-1]] == "date" and clustering and types[clustering[0]] == "timestamp":
         bucket, time, then = "day" if key[-1] == "day" else "month", clustering[0], clustering[1:]
@@ -176,7 +176,7 @@ def describe_stored(keyspace: str, found: Any) -> QueryTable | None:
     names = dict.fromkeys([*key, *clustering, time, *sorted(types, key=_ORIGIN_COLUMNS.__contains__)])
     key_columns = tuple((name, types[name]) for name in key if name != bucket)
     columns = tuple((name, types[name]) for name in names)
-    return QueryTable(keyspace, found.name, key_columns, bucket, time, columns, tuple(then))
+    return QueryTable(keyspace, stored.name, key_columns, bucket, time, columns, tuple(then))
 
 
 CATALOGUE = "series_catalogue"
@@ -204,8 +204,8 @@ def series(
     Raises:
         QueryError: there is no catalogue, or Cassandra does not answer.
     """
-    found = all_series(session, keyspace, table=table, prefix=prefix, after=after, page=limit)
-    return tabulate_series(list(islice(found, limit)))
+    entries = all_series(session, keyspace, table=table, prefix=prefix, after=after, page=limit)
+    return tabulate_series(list(islice(entries, limit)))
 
 
 def tabulate_series(rows: Sequence[_Row]) -> pa.Table:
@@ -261,10 +261,10 @@ def all_series(
                 bound.fetch_size = max(min(_PAGE_ROWS, 2 * page // SHARDS), 10)
                 pending.append(session.execute_async(bound))
         rows = heapq.merge(*(_rows(future.result()) for future in pending), key=lambda row: row[0])
-        for text, found in groupby(rows, key=lambda row: row[0]):
+        for text, own_rows in groupby(rows, key=lambda row: row[0]):
             if separators not in (None, text.count(",")):
                 continue  # of a key that the table had before its view was edited
-            _, first, last = zip(*found, strict=True)
+            _, first, last = zip(*own_rows, strict=True)
             begin = min(filter(None, first), default=None)
             end = max(filter(None, last), default=None)
             yield (text, None, None) if begin and end and begin > end else (text, begin, end)
@@ -335,9 +335,9 @@ def find_seen_hours(session: Any, table: QueryTable, key: Sequence[Any]) -> tupl
     Raises:
         QueryError: there is no catalogue, or Cassandra does not answer.
     """
-    wanted = key_text(key)
-    for text, first, last in islice(all_series(session, table.keyspace, table=table.name, prefix=wanted, page=1), 1):
-        if text == wanted and first is not None and last is not None:
+    own_text = key_text(key)
+    for text, first, last in islice(all_series(session, table.keyspace, table=table.name, prefix=own_text, page=1), 1):
+        if text == own_text and first is not None and last is not None:
             return first.replace(tzinfo=UTC), last.replace(tzinfo=UTC)
     return None
 

@@ -127,16 +127,16 @@ def dead_letter_details(
     topics = log.topics([topic])
     resolutions = log.resolutions(topics)
     (name,) = topics
-    found: dict[Any, tuple[StoredDeadLetter, int]] = {}
+    by_identity: dict[Any, tuple[StoredDeadLetter, int]] = {}
     for letter in log.letters(topics):
         if (letter.record.partition, letter.record.offset) == at:
-            found[letter.identity] = letter, found.get(letter.identity, (letter, 0))[1] + 1
-    if not found:
+            by_identity[letter.identity] = letter, by_identity.get(letter.identity, (letter, 0))[1] + 1
+    if not by_identity:
         raise DeadLetterError(
             f"no dead letter of {name}[{at[0]}]@{at[1]}", hint=f"see `fluvial dead-letters list {name}`"
         )
     out = []
-    for letter, times in found.values():
+    for letter, times in by_identity.values():
         schema, decoded = _decode_json(letter) or decode_payload(letter.payload, dict(letter.headers), registry)
         resolution = resolutions.get(letter.record)
         if resolution is not None and resolution.state == "open":
@@ -209,25 +209,25 @@ class _StopError(Exception):
 
 def read_partial(datum: bytes, schema: Any) -> PartialDatum:
     """Decode a datum (without its frame) with its writer's record schema, up to the first error."""
-    found = PartialDatum()
+    decoded = PartialDatum()
     if not isinstance(schema, Mapping) or schema.get("type") != "record":
-        found.stopped = "its schema is not a record"
-        return found
+        decoded.stopped = "its schema is not a record"
+        return decoded
     reader = _PartialReader(datum)
     reader.learn(schema)
     name = ""
     try:
         for f in schema["fields"]:
             name = f["name"]
-            found.fields[name] = reader.value(f["type"], 0)
+            decoded.fields[name] = reader.value(f["type"], 0)
         name = ""
         if reader.at < len(datum):
-            found.stopped = f"{len(datum) - reader.at} more bytes after the last field"
+            decoded.stopped = f"{len(datum) - reader.at} more bytes after the last field"
     except _StopError as e:
-        found.stopped = f"field {name}, byte {reader.at}: {e}"
+        decoded.stopped = f"field {name}, byte {reader.at}: {e}"
     except (KeyError, TypeError, ValueError, RecursionError) as e:
-        found.stopped = f"field {name}, byte {reader.at}: {type(e).__name__}: {e}"
-    return found
+        decoded.stopped = f"field {name}, byte {reader.at}: {type(e).__name__}: {e}"
+    return decoded
 
 
 class _PartialReader:

@@ -210,10 +210,10 @@ def parse_at(text: str) -> tuple[int, int]:
     Raises:
         DeadLetterError: the text has another form.
     """
-    found = re.fullmatch(r"(\d{1,9})[:@](\d{1,18})", text)
-    if found is None:
+    match = re.fullmatch(r"(\d{1,9})[:@](\d{1,18})", text)
+    if match is None:
         raise DeadLetterError(f"invalid record {text!r}", hint="use PARTITION:OFFSET, e.g. 1:7268")
-    return int(found[1]), int(found[2])
+    return int(match[1]), int(match[2])
 
 
 class Deduplicator:
@@ -298,8 +298,8 @@ def resolution_key(record: RecordId) -> bytes:
 
 def record_of_key(key: bytes) -> RecordId | None:
     """Parse the key of a resolution; return None if it is invalid."""
-    found = re.fullmatch(r"(.+)\[(\d+)\]@(\d+) (-?\d+)", key.decode(errors="replace"))
-    return None if found is None else RecordId(found[1], int(found[2]), int(found[3]), int(found[4]))
+    match = re.fullmatch(r"(.+)\[(\d+)\]@(\d+) (-?\d+)", key.decode(errors="replace"))
+    return None if match is None else RecordId(match[1], int(match[2]), int(match[3]), int(match[4]))
 
 
 def provenance(letter: StoredDeadLetter, at_ms: int) -> tuple[tuple[str, bytes | None], ...]:

@@ -90,7 +90,7 @@ class RedriveRules:
 
 
 def summarize(
-    log: DeadLetterLog, topics: Mapping[str, int], wanted: DeadLetterFilter, summary: DeadLetterSummary
+    log: DeadLetterLog, topics: Mapping[str, int], selection: DeadLetterFilter, summary: DeadLetterSummary
 ) -> int:
     """Add the selected dead letters to a summary; return the number of repeated ones.
 
@@ -101,7 +101,7 @@ def summarize(
     distinct = Deduplicator()
     for letter in log.letters(topics):
         state = state_of(letter, resolutions)
-        if distinct(letter) and wanted.matches(letter, state):
+        if distinct(letter) and selection.matches(letter, state):
             summary.add(letter, state)
     return distinct.repeats
 
@@ -109,7 +109,7 @@ def summarize(
 def pending(
     log: DeadLetterLog,
     topics: Mapping[str, int],
-    wanted: DeadLetterFilter,
+    selection: DeadLetterFilter,
     *,
     upto: Offsets | None = None,
     seen: Offsets | None = None,
@@ -123,7 +123,7 @@ def pending(
     distinct = Deduplicator()
     for letter in log.letters(topics, upto=upto, seen=seen):
         state = state_of(letter, resolutions)
-        if distinct(letter) and state in OPEN and wanted.matches(letter, state):
+        if distinct(letter) and state in OPEN and selection.matches(letter, state):
             yield letter
 
 

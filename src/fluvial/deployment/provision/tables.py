@@ -169,8 +169,8 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
 def ensure_keyspace(session: CqlSession, cassandra: CassandraSettings) -> Finding:
     """Create the keyspace if it is missing; otherwise compare its replication."""
     name, datacenter = cassandra.keyspace, cassandra.local_datacenter
-    found = read_replication(session, name)
-    if found is None:
+    existing = read_replication(session, name)
+    if existing is None:
         if not _NAME.fullmatch(name):
             raise ProvisioningError(
                 f"{name!r} is not a valid keyspace name", hint="use letters, digits and underscores"
@@ -180,17 +180,17 @@ def ensure_keyspace(session: CqlSession, cassandra: CassandraSettings) -> Findin
         replication = format_replication({datacenter: replicas})
         session.execute(f"CREATE KEYSPACE IF NOT EXISTS {name} WITH replication = {replication}", timeout=DDL_SECONDS)
         return Finding("keyspace", name, "created")
-    declared = {datacenter: str(cassandra.replication_factor or found.get(datacenter, "at least 1"))}
-    strategy = found.pop("class", "").rsplit(".", 1)[-1]
+    declared = {datacenter: str(cassandra.replication_factor or existing.get(datacenter, "at least 1"))}
+    strategy = existing.pop("class", "").rsplit(".", 1)[-1]
     differences = []
     if strategy != "NetworkTopologyStrategy":
         hint = "ALTER KEYSPACE, then repair"
         differences.append(SettingDifference("replication class", strategy, "NetworkTopologyStrategy", hint))
-    elif found.get(datacenter) != declared[datacenter]:
+    elif existing.get(datacenter) != declared[datacenter]:
         hint = (
             "ALTER KEYSPACE and repair, or set cassandra.local_datacenter and replication_factor to the existing values"
         )
-        differences.append(SettingDifference("replication", _shown(found), _shown(declared), hint))
+        differences.append(SettingDifference("replication", _shown(existing), _shown(declared), hint))
     return compared_finding("keyspace", name, differences)
 
 

@@ -301,9 +301,9 @@ def _existing(admin: AdminClient, certain: Set[str], timeout_seconds: float) -> 
     """Return all topics. Wait for the ``certain`` ones, because a broker learns of a new topic after the controller."""
     deadline = time.monotonic() + timeout_seconds
     while True:
-        found: Mapping[str, Any] = _read_metadata(admin, timeout_seconds).topics
-        if not (unheard := certain - found.keys()):
-            return found
+        topics: Mapping[str, Any] = _read_metadata(admin, timeout_seconds).topics
+        if not (unheard := certain - topics.keys()):
+            return topics
         if time.monotonic() > deadline:
             raise ProvisioningError(
                 f"topic {min(unheard)} exists, but the brokers do not list it yet", hint="retry in a moment"
@@ -379,7 +379,7 @@ def _configs(admin: AdminClient, names: Sequence[str], timeout_seconds: float) -
     if not names:
         return {}
     resources = [ConfigResource(ConfigResource.Type.TOPIC, name) for name in names]
-    found: dict[str, dict[str, str]] = {}
+    configs: dict[str, dict[str, str]] = {}
     for resource, future in admin.describe_configs(resources, request_timeout=timeout_seconds).items():
         try:
             entries = future.result(timeout=timeout_seconds + 5)
@@ -392,8 +392,8 @@ def _configs(admin: AdminClient, names: Sequence[str], timeout_seconds: float) -
                 f"cannot read the configuration of topic {resource.name}: {_reason(e)}",
                 hint="check Kafka with `fluvial status`",
             ) from e
-        found[resource.name] = {name: str(entry.value) for name, entry in entries.items() if entry.value is not None}
-    return found
+        configs[resource.name] = {name: str(entry.value) for name, entry in entries.items() if entry.value is not None}
+    return configs
 
 
 def _compared(spec: TopicSpec, actual: Any, config: Mapping[str, str]) -> Finding:
@@ -411,19 +411,21 @@ def _compared(spec: TopicSpec, actual: Any, config: Mapping[str, str]) -> Findin
         differences.append(SettingDifference("replication factor", str(replicas), str(spec.replication_factor), hint))
     notes = []
     for name, declared in sorted(spec.config.items()):
-        found = config.get(name, UNSET)
-        if found == declared or (spec.required_retention and name in spec.required_retention.config):
+        present = config.get(name, UNSET)
+        if present == declared or (spec.required_retention and name in spec.required_retention.config):
             continue
-        if (name, found) == ("retention.ms", "-1"):  # another worker group may store it as a table
+        if (name, present) == ("retention.ms", "-1"):  # another worker group may store it as a table
             notes.append(f"{name} is -1, declared {declared}; Kafka itself deletes no records")
-        elif name in OPTIONAL or (name == MIN_INSYNC and (found == UNSET or int(declared) < int(found) <= replicas)):
+        elif name in OPTIONAL or (
+            name == MIN_INSYNC and (present == UNSET or int(declared) < int(present) <= replicas)
+        ):
             notes.append(
-                f"{name} is {found}, declared {declared}; change it with kafka-configs if the server allows it"
+                f"{name} is {present}, declared {declared}; change it with kafka-configs if the server allows it"
             )
         else:
             change = f"--alter --topic {spec.name} --add-config {name}={declared}"
             hint = f"kafka-configs --bootstrap-server … {change}, or change the setting"
-            differences.append(SettingDifference(name, found, declared, hint))
+            differences.append(SettingDifference(name, present, declared, hint))
     return replace(compared_finding("topic", spec.name, differences), notes=tuple(notes))
 
 

@@ -75,9 +75,9 @@ class WriterSchemas:
         if headers is not None:
             rows = np.flatnonzero((headers.length >= 0) & (length >= 0))
             texts = headers.take(rows).tolist()
-            found = {text: self._find(text or b"") for text in dict.fromkeys(texts)}
+            ids_by_header = {text: self._find(text or b"") for text in dict.fromkeys(texts)}
             for row, text in zip(rows.tolist(), texts, strict=True):
-                schema = found[text]
+                schema = ids_by_header[text]
                 ids[row] = schema if isinstance(schema, int) else NO_VALUE
                 if not isinstance(schema, int):
                     errors.append(RowError(row, stage, *schema))
@@ -88,20 +88,20 @@ class WriterSchemas:
 
     def _find(self, header: bytes) -> int | tuple[str, str]:
         """Return the id for the value of a header, or the type and message of its error."""
-        found = schema_id_of(header)
-        if found is None:
+        schema_id = schema_id_of(header)
+        if schema_id is None:
             return "BadSchemaHeader", f"the header {SCHEMA_ID_HEADER} contains neither a schema id nor a GUID"
-        if isinstance(found, int):
-            return found
-        if found not in self._local:
+        if isinstance(schema_id, int):
+            return schema_id
+        if schema_id not in self._local:
             try:
-                self._schemas.by_id(found)
+                self._schemas.by_id(schema_id)
             except UnknownSchemaError as e:  # not kept: there may be any number of them
                 return "UnknownSchema", str(e)
             except SchemaError:
                 pass  # the decoder reports it for the id
             with self._lock:
-                local = self._local.get(found, _FIRST_LOCAL_ID + len(self._local))
-                self._guids[local] = found
-                self._local[found] = local
-        return self._local[found]
+                local = self._local.get(schema_id, _FIRST_LOCAL_ID + len(self._local))
+                self._guids[local] = schema_id
+                self._local[schema_id] = local
+        return self._local[schema_id]

@@ -121,23 +121,23 @@ def _written(node: Any) -> Any:
 
 def time_ratios(writer: Schema, reader: Schema) -> dict[str, tuple[int, int]]:
     """Return the factor and divisor that convert the writer's times, by the name of each reader's field with another unit."""
-    written, found = times_per_second(writer), {}
+    written, ratios = times_per_second(writer), {}
     for name, (aliases, per_second) in times_per_second(reader).items():
         _, other = next((written[n] for n in (name, *aliases) if n in written), ((), per_second))
         if other != per_second:
-            found[name] = (max(1, per_second // other), max(1, other // per_second))
-    return found
+            ratios[name] = (max(1, per_second // other), max(1, other // per_second))
+    return ratios
 
 
 def times_per_second(record: Schema) -> dict[str, tuple[tuple[str, ...], int]]:
     """Return the aliases and the unit of a record's fields that are timestamps."""
-    found = {}
+    units = {}
     for f in record["fields"] if isinstance(record, Mapping) else ():
         for node in f["type"] if isinstance(f["type"], list) else (f["type"],):
             unit = str(node.get("logicalType", "")).removeprefix("local-") if isinstance(node, Mapping) else ""
             if unit in TIMESTAMPS:
-                found[f["name"]] = (tuple(f.get("aliases", ())), TIMESTAMPS[unit])
-    return found
+                units[f["name"]] = (tuple(f.get("aliases", ())), TIMESTAMPS[unit])
+    return units
 
 
 def _nesting(schema: Schema) -> int:
@@ -158,10 +158,10 @@ def _build(node: Any, named: dict[str, AvroType | None], depth: int) -> AvroType
     if isinstance(node, str):
         if node in PRIMITIVES:
             return AvroType(node)
-        found = named.get(node)
-        if found is None:
+        named_type = named.get(node)
+        if named_type is None:
             raise SchemaError(f"the schema's type {node} is recursive", hint="recursive schemas are not supported")
-        return found
+        return named_type
     kind = node["type"]
     if not isinstance(kind, str) or kind not in {"record", "error", "enum", "fixed", "array", "map"}:
         return _annotated(_build(kind, named, depth + 1), node)

@@ -32,12 +32,12 @@ def parse_time(text: str, now: datetime, zone: tzinfo = UTC) -> datetime:
         TimeFormatError: the text is invalid, or outside of the years 1 to 9998.
     """
     given = text.strip()
-    found = _RELATIVE.fullmatch(given)
+    match = _RELATIVE.fullmatch(given)
     try:
         if given == "now":
             moment = now
-        elif found:
-            sign, amount, unit = found.groups()
+        elif match:
+            sign, amount, unit = match.groups()
             moment = now + (1 if sign == "+" else -1) * float(amount) * _UNITS[unit]
         else:
             moment = datetime.fromisoformat(given)
@@ -58,10 +58,10 @@ def parse_duration_ms(text: str) -> int:
     Raises:
         TimeFormatError: the text is invalid.
     """
-    found = _RELATIVE.fullmatch(f"+{text.strip()}")
-    if found is None:
+    match = _RELATIVE.fullmatch(f"+{text.strip()}")
+    if match is None:
         raise TimeFormatError(f"{text!r} is not a valid duration", hint="use 500ms, 90s, 5m, 1h or 7d")
-    return round(float(found.group(2)) * _UNITS[found.group(3)].total_seconds() * 1000)
+    return round(float(match.group(2)) * _UNITS[match.group(3)].total_seconds() * 1000)
 
 
 def iso(moment: datetime) -> str:

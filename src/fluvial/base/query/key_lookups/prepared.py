@@ -178,19 +178,19 @@ class PreparedLookup:
         """Return all rows of a key, or more of its first ones than the limit."""
         most_rows = MAX_ROWS // len(query.keys)
         stops_early = self._group_columns is not None and 0 < query.limit <= most_rows
-        wanted = query.limit + (_SPARE_ROWS if self._sort else 1) if stops_early else most_rows + 1
+        needed_rows = query.limit + (_SPARE_ROWS if self._sort else 1) if stops_early else most_rows + 1
         times = DirectedSlice.of(query, self._is_ascending)
         partition = [to_driver(part, cql_type) for part, (_, cql_type) in zip(key, self._table.key, strict=False)]
         if self._layout.shards and not self._scans_table:
             partition.append(0)
         if self._layout.bucket:
-            fetch = partial(self._fetch_buckets, key, partition, times, wanted, level, stops_early=stops_early)
+            fetch = partial(self._fetch_buckets, key, partition, times, needed_rows, level, stops_early=stops_early)
             is_open = query.is_open_ended
             cells = await (self._fetch_catalogued(key, level, fetch) if is_open else fetch([(times.begin, times.end)]))
         else:
-            cells = await self._fetch(partition, times, wanted, level)
+            cells = await self._fetch(partition, times, needed_rows, level)
         count = len(cells) // len(self._fetched)
-        is_complete = count < wanted
+        is_complete = count < needed_rows
         if not is_complete and not stops_early:
             self._is_too_large = self._scans_table
             raise UnusualValueError
@@ -232,7 +232,7 @@ class PreparedLookup:
         key: tuple[Any, ...],
         partition: list[Any],
         times: DirectedSlice,
-        wanted: int,
+        needed_rows: int,
         level: int | None,
         ranges: _Ranges,
         *,
@@ -251,9 +251,9 @@ class PreparedLookup:
             if not some:
                 return cells
             requested += some
-            missing = wanted - len(cells) // len(self._fetched)
+            missing = needed_rows - len(cells) // len(self._fetched)
             cells += await self._fetch([*partition, some], times, missing, level)
-            if len(cells) == wanted * len(self._fetched):
+            if len(cells) == needed_rows * len(self._fetched):
                 if stops_early:
                     self._note_last_bucket(cells, requested)
                 return cells
@@ -296,8 +296,8 @@ class PreparedLookup:
 
     def _check_types(self, page: RawPage) -> None:
         """The table may have been replaced, of which the driver learns only a moment later."""
-        found = [_simplify_type(kind.cql_parameterized_type()) for _, kind in page.columns]
-        if found != [_simplify_type(self._layout.cql_types[name]) for name in self._fetched]:
+        actual = [_simplify_type(kind.cql_parameterized_type()) for _, kind in page.columns]
+        if actual != [_simplify_type(self._layout.cql_types[name]) for name in self._fetched]:
             raise UnusualValueError
         self._checked_types = page.columns
 
