@@ -6,7 +6,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.testing.memory import Deployment
 from support.dataflows import START, random_records

@@ -11,7 +11,7 @@ from fluvial.base.transport.commit_notes import read_notes
 from fluvial.base.transport.messages import PlainRecord
 from fluvial.base.transport.partitioner import partition_for
 from fluvial.base.transport.passed_ranges import PassedRange, store_passed_ranges
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import PARTITIONS, Fault

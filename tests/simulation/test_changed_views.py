@@ -8,10 +8,10 @@ import pytest
 
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.operations.apply.planning.changes import Change, PlanOptions
+from fluvial.operations.apply.changes import Change, PlanOptions
+from fluvial.operations.apply.histories import ViewHistory
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.apply.views.expired_input import ExpiredInput
-from fluvial.operations.apply.views.view_history import ViewHistory
 from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.views.messages import expiry_marks

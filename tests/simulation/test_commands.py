@@ -3,7 +3,7 @@
 import pytest
 
 from fluvial.base.transport.gaps import GapPolicy
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.stream_apps.worker import stage_state
 from support.seeds import mark_as_trials, split_seeds
 from support.simulated import blocking

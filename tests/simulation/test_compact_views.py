@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.stream_apps.plan.views import version_8
 from fluvial.stream_apps.views.messages import expiry_marks

@@ -13,7 +13,7 @@ from fluvial.deployment.snapshots.capture import load_checkpoints
 from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.snapshots.model import list_stored_files
 from fluvial.deployment.stores.losses import StoreLostError
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.apply.planning.restoring import Restore
 from fluvial.operations.backups.backup import Backup, open_backup

@@ -7,7 +7,7 @@ import pytest
 from fluvial.base.transport.gaps import GAP_HINT, MissingOffsetsError
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views
 from fluvial.deployment.snapshots.keeper import open_keeper
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved import task

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from fluvial.base.diagnostics.progress import no_report
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.erase import waiting
 from fluvial.serving.freshness import wait_for_views

@@ -12,7 +12,7 @@ import pytest
 from fluvial.base.diagnostics.progress import no_report
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.audit.views.reference import compare_rows, list_rows
 from fluvial.operations.erase.run import Erasure
 from fluvial.operations.erase.waiting import wait_for_views

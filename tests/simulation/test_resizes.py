@@ -9,7 +9,7 @@ from fluvial.cli import change
 from fluvial.deployment.journal import Journal
 from fluvial.errors import MoveError
 from fluvial.operations.apply.moving.mover import StateMover
-from fluvial.operations.apply.resize.former_tasks import FormerTasks
+from fluvial.operations.apply.resize.replaced_tasks import FormerTasks
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.testing.kafka import PartitionLog
 from fluvial.testing.simulation import WORKERS_GROUP

@@ -9,7 +9,7 @@ import pytest
 from fluvial.base.transport.gaps import MissingOffsetsError
 from fluvial.deployment.stores.losses import StoreLostError
 from fluvial.errors import CheckpointError, FluvialError
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.testing.kafka import PartitionLog
 from support.seeds import choose_for_ci, mark_as_trials

@@ -8,10 +8,10 @@ import pytest
 
 from fluvial.deployment.snapshots.folder import SnapshotFolder
 from fluvial.deployment.stores.losses import StoreLostError
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.planning.protection import protect_change
 from fluvial.operations.apply.planning.restoring import Restore
+from fluvial.operations.apply.protection import protect_change
 from fluvial.operations.backups.restore import open_own_storage
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.table_lists import read_list

@@ -5,8 +5,8 @@ from dataclasses import dataclass, replace
 
 from fluvial.base.diagnostics.progress import ReportProgress, no_report
 from fluvial.deployment.journal import Operation
+from fluvial.operations.apply.changes import ChangePlan
 from fluvial.operations.apply.executor import Step
-from fluvial.operations.apply.planning.changes import ChangePlan
 from fluvial.operations.apply.run import carry_out
 from fluvial.operations.apply.steps.context import Run
 from fluvial.operations.apply.steps.starting import RecordDeclarations

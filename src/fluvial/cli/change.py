@@ -19,8 +19,7 @@ from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
     from fluvial.base.diagnostics.progress import ReportProgress
-    from fluvial.operations.apply.outcome import Applied
-    from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+    from fluvial.operations.apply.changes import Applied, ChangePlan, PlanOptions
     from fluvial.operations.backups.protected_writes import Protection
     from fluvial.settings import Settings
     from fluvial.stream_apps.plan.graph import Catalog
@@ -82,7 +81,7 @@ def plan(
 
     from fluvial.base.transport.command_lease import find_running_command
     from fluvial.deployment.journal import Journal
-    from fluvial.operations.apply.planning.changes import PlanOptions
+    from fluvial.operations.apply.changes import PlanOptions
     from fluvial.operations.apply.planning.permissions import list_missing_permissions, warn_of_missing_permissions
     from fluvial.operations.apply.planning.plan import plan_changes
     from fluvial.operations.apply.run import add_unfinished
@@ -163,7 +162,7 @@ def apply(
     Example: fluvial apply --rebuild building_day
     """
     from fluvial.deployment.provision.lease import hold_command_lease
-    from fluvial.operations.apply.planning.changes import PlanOptions
+    from fluvial.operations.apply.changes import PlanOptions
 
     if ".sql" in settings_for({}).worker.declarations:
         preload_parser()

@@ -17,7 +17,7 @@ from fluvial.cli.settings import settings_for
 from fluvial.deployment.monitoring.servers import require
 from fluvial.deployment.provision.lease import hold_command_lease
 from fluvial.errors import SettingsError
-from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
+from fluvial.operations.apply.changes import ChangePlan, PlanOptions
 from fluvial.operations.backups.protected_writes import Protection
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import DECLARATIONS_FILE, load_settings

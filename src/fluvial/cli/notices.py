@@ -9,7 +9,7 @@ from fluvial.errors import FluvialError
 
 if TYPE_CHECKING:
     from fluvial.deployment.provision import ProvisioningReport
-    from fluvial.operations.apply.planning.changes import ChangePlan
+    from fluvial.operations.apply.changes import ChangePlan
     from fluvial.settings import Settings
     from fluvial.stream_apps.declare.declaration import Declaration
     from fluvial.stream_apps.plan.graph import Catalog

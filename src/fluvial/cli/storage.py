@@ -237,7 +237,7 @@ def restore(
     """
     from fluvial.deployment.journal import RestoreRequest
     from fluvial.deployment.provision.lease import hold_command_lease
-    from fluvial.operations.apply.planning.changes import ChangePlan
+    from fluvial.operations.apply.changes import ChangePlan
     from fluvial.operations.apply.restore import RestoreDialog, restore_deployment
 
     consent = Consent(yes, accept_data_loss)

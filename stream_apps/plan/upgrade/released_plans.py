@@ -15,7 +15,7 @@ released version of the planner never changes. `released_planner` reproduces the
 Versions 2 to 4 are deployed too: a rebuild chose one if no newer plan could continue the view's frozen states.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any
@@ -147,6 +147,16 @@ def as_first_plan(view: PlannedView) -> ReleasedPlan:
 def list_shuffle_schemas(view: PlannedView) -> dict[str, dict[str, Any]]:
     """Return the Avro schema of each shuffle topic that a present view may be deployed with."""
     return {view.own_shuffle_topic: SHUFFLE_SCHEMA, view.shuffle_topic: view.shuffle_schema}
+
+
+def list_ended_shuffle_topics(views: Iterable[PlannedView], digests: Mapping[str, str]) -> list[str]:
+    """Return the own shuffle topics that views no longer use. ``digests`` has the plans of their finished rebuilds, by view."""
+    rebuilt = (view.as_deployed([digests[view.name]]) for view in views if view.name in digests)
+    return [
+        view.own_shuffle_topic
+        for view in rebuilt
+        if view.matches(digests[view.name]) and view.own_shuffle_topic not in view.topics.values()
+    ]
 
 
 def describe_faults(view: PlannedView, deployed: PlannedView) -> str | None:

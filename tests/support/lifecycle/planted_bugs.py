@@ -2,7 +2,7 @@
 
 from fluvial.deployment.changes.views.routed_inputs import RoutedInputs
 from fluvial.operations.apply.moving.partials import PartialMerge
-from fluvial.operations.apply.views.dead_letters import LetterSettlement
+from fluvial.operations.apply.seeding.dead_letters import LetterSettlement
 
 
 def forget_corrections(monkeypatch):

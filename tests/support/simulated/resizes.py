@@ -20,7 +20,7 @@ from fluvial.cli.console import progress
 from fluvial.cli.settings import settings_for
 from fluvial.deployment.stores import watch
 from fluvial.errors import FluvialError
-from fluvial.operations.apply.resize.former_tasks import FormerTasks
+from fluvial.operations.apply.resize.replaced_tasks import FormerTasks
 from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.scheduling import expiry_pacing

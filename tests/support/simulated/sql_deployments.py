@@ -14,7 +14,7 @@ from faust.types import TP
 
 from fluvial.base.formats.record_batches import TICK_HEADER
 from fluvial.base.transport.messages import PlainRecord
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.settings import Clients
 from fluvial.sinks.tables import declared_target

@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.avro.schema import read_datum
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.audit.views.reference import Row, compare_rows, list_rows
 from fluvial.stream_apps.checkpoints.removal import SWEEP_SECONDS
 from fluvial.stream_apps.declare.sql.definitions import View

@@ -18,7 +18,7 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.gaps import MissingOffsetsError
 from fluvial.deployment.provision.topics import ensure_topics, topic_specs
 from fluvial.errors import FluvialError
-from fluvial.operations.apply.planning.changes import PlanOptions
+from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.audit.views.reference import compare_rows
 from fluvial.operations.erase import Erasure
 from fluvial.operations.erase.deletion import EventDeletion

@@ -7,7 +7,7 @@ import pytest
 from fluvial.cli import main
 from fluvial.cli.notices import warn_of_changed, warn_of_created
 from fluvial.deployment.provision import Finding, ProvisioningReport
-from fluvial.operations.apply.planning.changes import Change, ChangePlan
+from fluvial.operations.apply.changes import Change, ChangePlan
 from fluvial.settings import Settings, StorageSettings, WorkerSettings
 from fluvial.stream_apps.declare.declaration import SqlSource
 from fluvial.stream_apps.plan.applied import AppliedDeclarations

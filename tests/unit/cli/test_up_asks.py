@@ -7,8 +7,7 @@ from unittest import mock
 import pytest
 
 from fluvial.base.transport.deployment import DeploymentRecord
-from fluvial.operations.apply.outcome import Applied
-from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
+from fluvial.operations.apply.changes import Applied, Change, ChangePlan, PlanOptions
 from fluvial.operations.apply.run import apply_declarations
 from fluvial.settings import DECLARATIONS_FILE, Settings
 from support.commands import Commands, environment

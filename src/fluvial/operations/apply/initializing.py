@@ -11,8 +11,8 @@ from fluvial.deployment.provision import ProvisioningReport
 from fluvial.deployment.provision.deployment import check_new_sources, provision
 from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.snapshots.schema_ids import record_schemas, require_recorded_schemas
-from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
-from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
+from fluvial.operations.apply.changes import ChangePlan, PlanOptions
+from fluvial.operations.apply.kept_partitions import with_kept_partitions
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.applied import AppliedDeclarations, describe_declarations, encode_applied, store_applied

@@ -20,7 +20,7 @@ from fluvial.deployment.provision.alterations import replace_schema
 from fluvial.deployment.provision.key_fingerprints import claim_pseudonym_keys
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.errors import PublishError
-from fluvial.operations.apply.planning.copies import CopyChange, NewCopy
+from fluvial.operations.apply.changes import CopyChange, NewCopy
 from fluvial.operations.running.waiting import POLL_SECONDS, STOP_SECONDS
 from fluvial.producers.external.conversion import Converter, new_converter
 from fluvial.producers.external.copier import FETCH_BYTES, TRANSACTION_SECONDS, publish_portion

@@ -9,8 +9,8 @@ from typing import NoReturn
 from fluvial.deployment.journal import Journal, Operation, RestoreRequest
 from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
 from fluvial.errors import PipelineError, SchemaError, SettingsError
+from fluvial.operations.apply.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.executor import Step, execute
-from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.planning.restoring import Restore, open_sources
 from fluvial.operations.apply.run import Dialog, converge
 from fluvial.operations.backups.lost_registry import LostRegistry

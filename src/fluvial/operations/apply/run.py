@@ -11,14 +11,13 @@ from fluvial.base.diagnostics.progress import ReportProgress
 from fluvial.deployment.journal import APPLY_COMMAND, Journal, Operation
 from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.snapshots.schema_ids import require_recorded_schemas
+from fluvial.operations.apply.changes import Applied, ChangePlan, PlanOptions
 from fluvial.operations.apply.executor import execute
 from fluvial.operations.apply.moving.placing import SplitKeysError
-from fluvial.operations.apply.outcome import Applied
-from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.planning.permissions import require_service_permissions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.operations.apply.planning.protection import protect_change
 from fluvial.operations.apply.planning.restoring import continue_restore
+from fluvial.operations.apply.protection import protect_change
 from fluvial.operations.apply.steps.context import Run
 from fluvial.operations.backups.protected_writes import Protection
 from fluvial.operations.running.preloading import WorkerPreloader

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.quoting import quote_name, quote_text
 from fluvial.base.results.layout import carrier_type
-from fluvial.operations.apply.views.edits.view_columns import ViewEdit
+from fluvial.operations.apply.edits.view_columns import ViewEdit
 from fluvial.operations.audit.views.reference import ABSOLUTE_TOLERANCE, RELATIVE_TOLERANCE
 from fluvial.operations.compare.results import ColumnDifference, RowDifferences, RowExample
 from fluvial.stream_apps.plan.views.nodes import is_number

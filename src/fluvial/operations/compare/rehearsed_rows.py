@@ -18,12 +18,12 @@ from fluvial.base.transport.offsets import PartitionId
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.provision.topics import topic_specs
 from fluvial.deployment.snapshots.in_flight import InFlightRecords, capture_in_flight
+from fluvial.operations.apply.changes import ChangePlan
 from fluvial.operations.apply.loading.loader import StateLoader, select_plans
-from fluvial.operations.apply.loading.present import add_present_views
 from fluvial.operations.apply.loading.rows import ContinuedRows
 from fluvial.operations.apply.loading.states import StoredStates
-from fluvial.operations.apply.planning.changes import ChangePlan
-from fluvial.operations.apply.table_seeding import SeedWriter, make_seeds
+from fluvial.operations.apply.seeding.present_views import add_present_views
+from fluvial.operations.apply.seeding.tables import SeedWriter, make_seeds
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of
 from fluvial.stream_apps.log.bounds import Log, read_logs

@@ -24,11 +24,11 @@ from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.published_rows import PublishedRows
 from fluvial.deployment.journal import Journal
 from fluvial.errors import FluvialError, PipelineError, ViewMemoryError
-from fluvial.operations.apply.planning.changes import Change, ChangePlan
+from fluvial.operations.apply.changes import Change, ChangePlan
+from fluvial.operations.apply.edits.view_columns import ViewEdit
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.apply.steps.context import adopt_plans
 from fluvial.operations.apply.views.alerts import read_active_alerts
-from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.operations.compare.alerts import AlertComparison
 from fluvial.operations.compare.differences import RowComparison
 from fluvial.operations.compare.queried_rows import QueriedRows, read_tables

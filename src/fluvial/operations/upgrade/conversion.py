@@ -30,7 +30,7 @@ from fluvial.deployment.provision.table_grants import read_pending_grants, recor
 from fluvial.deployment.provision.tables import change_schema
 from fluvial.deployment.provision.topic_settings import find_unsafe_topics, raise_settings
 from fluvial.deployment.provision.topics import create_missing_topics, delete_topics, topic_specs
-from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
+from fluvial.operations.apply.changes import Change, ChangePlan, PlanOptions
 from fluvial.operations.apply.run import Dialog, apply_declarations
 from fluvial.operations.backups.protected_writes import Protection
 from fluvial.operations.upgrade.leftovers import Leftovers, find_leftovers

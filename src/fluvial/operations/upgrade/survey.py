@@ -20,7 +20,7 @@ from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import HarmlessLoss
 from fluvial.deployment.upgrade.pipelines import RULE_PREFIX
-from fluvial.operations.apply.planning.changes import Change, ChangePlan
+from fluvial.operations.apply.changes import Change, ChangePlan
 from fluvial.operations.audit.views.reference import ViewReference
 from fluvial.operations.upgrade import rollups
 from fluvial.operations.upgrade.events import Events, load_events, survey_events

@@ -4,7 +4,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.cli.compare import format_preview
-from fluvial.operations.apply.views.edits.view_columns import ViewEdit
+from fluvial.operations.apply.edits.view_columns import ViewEdit
 from fluvial.operations.compare.alerts import AlertComparison
 from fluvial.operations.compare.differences import RowComparison
 from fluvial.operations.compare.queried_rows import QueriedRows

@@ -10,8 +10,8 @@ from fluvial.base.transport.dead_letter_limit import DeadLetterLimit
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.deployment.provision.rights import service_rights
 from fluvial.deployment.provision.topics import topic_specs
-from fluvial.operations.apply.planning.changes import Alterations, Change, ChangePlan
-from fluvial.operations.apply.views.live_changes import can_reload
+from fluvial.operations.apply.changes import Alterations, Change, ChangePlan
+from fluvial.operations.apply.steps.context import can_reload
 from fluvial.operations.doctor.kafka import check_tasks
 from fluvial.settings import KafkaSettings, Settings, settings_from
 from fluvial.stream_apps.declare.declaration import Declaration

@@ -88,7 +88,7 @@ def find_abandoned_topics(catalog: Catalog, deployed: Deployed, changed: Collect
         name for name in changed if name.startswith(TABLE_PREFIX) or SELECT_OF + name in deployed.description(name)
     ]
     topics = {state.topic for name in names for state in deployed.stored(name)}
-    topics -= {view.own_shuffle_topic for view in catalog.views}  # `delete_own_shuffles` waits for their rebuilds
+    topics -= {view.own_shuffle_topic for view in catalog.views}  # the step `CleanUp` waits for their rebuilds
     read_topics = set(catalog.plans())
     shuffle_topic = catalog.shuffle_topic
     if not any(_uses_shared_shuffle(view, deployed, changed) for view in catalog.views):

@@ -9,13 +9,13 @@ from fluvial.deployment.changes.views.edits.declarations import TableEdit, find_
 from fluvial.deployment.provision.topics import topic_specs
 from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by_table, list_stored_files
 from fluvial.errors import FluvialError, StorageUnavailableError
+from fluvial.operations.apply.edits.renamed_views import Renames
+from fluvial.operations.apply.edits.view_columns import ViewEdit
+from fluvial.operations.apply.kept_partitions import with_kept_partitions
 from fluvial.operations.apply.loading.erasures import read_later_marks
 from fluvial.operations.apply.loading.loader import StateLoader
 from fluvial.operations.apply.loading.rows import ContinuedRows
 from fluvial.operations.apply.loading.states import StoredStates, name_steps
-from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
-from fluvial.operations.apply.views.edits.view_columns import ViewEdit
-from fluvial.operations.apply.views.renamed_views import Renames
 from fluvial.operations.backups.restore import Survey
 from fluvial.operations.backups.undo import list_other_declarations
 from fluvial.settings import Settings

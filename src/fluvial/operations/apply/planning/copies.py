@@ -1,9 +1,9 @@
 """Plan what happens to the copy of an external topic whose declaration has changed."""
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import aclosing
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING
 from uuid import UUID
@@ -14,12 +14,10 @@ from fluvial.base.formats.avro.header_ids import schema_id_of
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.admin import KafkaAdmin, KafkaRequestError
 from fluvial.base.transport.erased import read_erased
-from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError, HarmlessLoss
 from fluvial.deployment.changes.compare import describe_changes
-from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.provision.key_fingerprints import require_pseudonym_keys
+from fluvial.operations.apply.changes import CopyChange, NewCopy
 from fluvial.operations.apply.planning.copy_surveys import (
     SECOND_MS,
     CopyReader,
@@ -29,6 +27,7 @@ from fluvial.operations.apply.planning.copy_surveys import (
     stretches_of,
     survey_source,
 )
+from fluvial.operations.apply.sources import PlanSources
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
@@ -37,11 +36,9 @@ from fluvial.producers.external.positions import CopyPosition
 from fluvial.producers.external.progress import offsets_between
 from fluvial.producers.external.sampling import read_cleanup_policy
 from fluvial.producers.external.start_time import find_start_offsets
-from fluvial.settings import Settings
 from fluvial.stream_apps.declare.topics import Topic
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.plan.copy_names import letter_topic
-from fluvial.stream_apps.plan.graph import Catalog
 
 if TYPE_CHECKING:
     from fluvial.producers.external.conversion import Converter
@@ -50,49 +47,6 @@ if TYPE_CHECKING:
 _SELECTING_OPTIONS = ("topic", "format", "where", "explode", "values", "texts", "ignore", "start")
 INTERRUPTED = "its last new copy was interrupted"
 _KEEP_HINT = "--keep-copies applies the change only to records that are not copied yet"
-
-
-@dataclass(frozen=True, slots=True)
-class NewCopy:
-    """A copy that replaces the present one.
-
-    Attributes:
-        source: the offsets of the source that it has, at the time of the plan.
-        lacks_until_ms: no event that it lacks is later; None if it lacks none.
-    """
-
-    source: Log
-    lacks_until_ms: int | None
-
-
-@dataclass(frozen=True, slots=True)
-class CopyChange:
-    """What happens to the copy ``topic``. Without a ``new_copy``, it keeps its events. The texts are as in `Change`.
-
-    Attributes:
-        first_offsets: copiers skip to these offsets of the source, by partition.
-        forgets_gaps: whether the records that they have skipped so far count as sent again.
-    """
-
-    topic: Topic
-    effects: tuple[str, ...] = ()
-    losses: tuple[str, ...] = ()
-    new_copy: NewCopy | None = None
-    reasons: tuple[str, ...] = ()
-    needs: tuple[str, ...] = ()
-    first_offsets: Mapping[int, int] = field(default_factory=dict)
-    forgets_gaps: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class PlanSources:
-    """What a plan reads."""
-
-    settings: Settings
-    catalog: Catalog
-    registry: Registry
-    deployed: Deployed
-    rows: KeyspaceReader
 
 
 class CopyPlanner:

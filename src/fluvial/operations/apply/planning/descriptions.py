@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from fluvial.base.transport.deployment import Rebuild
 from fluvial.deployment.changes.views.removals import count_stored_rows
-from fluvial.operations.apply.planning.changes import Change
+from fluvial.operations.apply.changes import Change
 from fluvial.operations.apply.planning.reasons import Findings
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 

@@ -18,7 +18,7 @@ from fluvial.deployment.provision.service_acls import MissingPermission, find_un
 from fluvial.deployment.provision.table_grants import list_grants, list_permissions, read_pending_grants
 from fluvial.deployment.provision.tables import CqlSession, TableDefinitions
 from fluvial.errors import ProvisioningError
-from fluvial.operations.apply.planning.changes import ChangePlan
+from fluvial.operations.apply.changes import ChangePlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from fluvial.base.cassandra import connected
 from fluvial.base.cassandra.future_timestamps import require_writable_generation
@@ -25,25 +24,21 @@ from fluvial.deployment.changes.views.removals import (
 )
 from fluvial.deployment.changes.views.table_changes import TableSeeds
 from fluvial.deployment.upgrade.pipelines import require_converted_tables
+from fluvial.operations.apply.changes import Alterations, ChangePlan, KeptRows, PlanOptions, SeedPlan
+from fluvial.operations.apply.edits.renamed_views import Renames
+from fluvial.operations.apply.histories import ViewHistories
 from fluvial.operations.apply.loading.snapshots import load_own_snapshot
-from fluvial.operations.apply.planning.changes import Alterations, ChangePlan, KeptRows, PlanOptions, SeedPlan
 from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_losses
 from fluvial.operations.apply.planning.reasons import Findings
-from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts
+from fluvial.operations.apply.planning.schemas_and_topics import find_altered_tables, plan_topic_settings
 from fluvial.operations.apply.resize.planning import ResizePlanner
+from fluvial.operations.apply.sources import Damage
 from fluvial.operations.apply.steps.sequence import list_steps
-from fluvial.operations.apply.views.plan import (
-    BLOCKED_READERS,
-    Damage,
-    ViewPlanner,
-    find_altered_tables,
-    forget_repaired_losses,
-    plan_topic_settings,
-)
-from fluvial.operations.apply.views.renamed_views import Renames
+from fluvial.operations.apply.views.plan import BLOCKED_READERS, ViewPlanner, forget_repaired_losses
+from fluvial.operations.apply.views.removed_alerts import RemovedAlerts
 from fluvial.operations.apply.views.running_views import RunningViews
+from fluvial.operations.apply.views.tables import TablePlanner
 from fluvial.operations.apply.views.unchanged_views import PresentStates, add_sharing_views
-from fluvial.operations.apply.views.view_history import ViewHistories
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.stream_apps.plan.applied import describe_declarations, read_applied
@@ -53,9 +48,6 @@ from fluvial.stream_apps.plan.views.shuffle_schemas import SHUFFLE_SUFFIX
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, decode_positions
 from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
-
-if TYPE_CHECKING:
-    from fluvial.operations.apply.views.tables import TablePlanner
 
 
 def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | None = None) -> ChangePlan:

@@ -14,12 +14,13 @@ from fluvial.deployment.provision.deployment import check_new_sources
 from fluvial.deployment.stores.losses import StoreCheck
 from fluvial.deployment.stores.saved_views import SavedViews
 from fluvial.errors import StorageUnavailableError
-from fluvial.operations.apply.planning.changes import Change, PlanOptions
-from fluvial.operations.apply.planning.copies import INTERRUPTED, CopyChange, CopyPlanner, NewCopy, PlanSources
+from fluvial.operations.apply.changes import Change, CopyChange, NewCopy, PlanOptions
+from fluvial.operations.apply.planning.copies import INTERRUPTED, CopyPlanner
 from fluvial.operations.apply.planning.sink_gaps import SinkGaps
 from fluvial.operations.apply.planning.trusted_views import list_trusted_views
+from fluvial.operations.apply.sources import Damage, PlanSources
 from fluvial.operations.apply.views.lost_table import LostTable
-from fluvial.operations.apply.views.plan import Damage, ViewPlanner
+from fluvial.operations.apply.views.plan import ViewPlanner
 from fluvial.operations.apply.views.tables import TablePlanner
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings

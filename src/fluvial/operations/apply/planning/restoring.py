@@ -23,9 +23,9 @@ from fluvial.deployment.snapshots.model import RestoredTable, Snapshot, group_by
 from fluvial.deployment.stores.losses import describe_losses, find_losses
 from fluvial.deployment.stores.sink_progress import has_sink_progress_table
 from fluvial.errors import StorageError
+from fluvial.operations.apply.changes import PlanOptions, RestoredRows
+from fluvial.operations.apply.kept_partitions import count_origin_partitions, with_kept_partitions
 from fluvial.operations.apply.loading.snapshots import SnapshotViews, choose_snapshot, count_deployed_partitions
-from fluvial.operations.apply.planning.changes import PlanOptions, RestoredRows
-from fluvial.operations.apply.planning.kept_partitions import count_origin_partitions, with_kept_partitions
 from fluvial.operations.backups.backup import open_backup
 from fluvial.operations.backups.restore import Survey, open_own_storage
 from fluvial.operations.backups.snapshot_declarations import load_and_compare

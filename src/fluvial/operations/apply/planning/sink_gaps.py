@@ -10,7 +10,7 @@ from fluvial.base.diagnostics.counts import count_of
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.stores.losses import Loss
-from fluvial.operations.apply.planning.changes import Change
+from fluvial.operations.apply.changes import Change
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.plan.graph import Catalog

@@ -11,8 +11,8 @@ from fluvial.deployment.changes.compare import lost_checkpoints
 from fluvial.deployment.changes.deployed import Deployed, read_deployed
 from fluvial.deployment.journal import Journal
 from fluvial.deployment.provision.divisions import choose_first_division, count_task_partitions
+from fluvial.operations.apply.changes import Change, ChangePlan, PlanOptions
 from fluvial.operations.apply.executor import PlanAgain
-from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
 from fluvial.operations.apply.resize.growth import count_former_partitions, find_growth_time
 from fluvial.operations.apply.resize.steps import CatchUp, LiftSeals, MoveState, SwitchTasks, TakeSnapshot
 from fluvial.operations.apply.steps.finishing import CleanUp

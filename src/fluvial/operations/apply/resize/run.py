@@ -19,9 +19,9 @@ from fluvial.deployment.provision.divisions import find_free_number
 from fluvial.deployment.provision.service_acls import read_acls, require_worker_permissions
 from fluvial.operations.apply.moving.mover import StateMover
 from fluvial.operations.apply.moving.settling import Stages
-from fluvial.operations.apply.resize.former_tasks import AGAIN_HINT, FormerTasks, Settled
 from fluvial.operations.apply.resize.growth import count_former_partitions, find_growth_time
 from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, encode_last_output
+from fluvial.operations.apply.resize.replaced_tasks import AGAIN_HINT, FormerTasks, Settled
 from fluvial.operations.apply.resize.switching import (
     SPLIT_TOPICS,
     TOPICS,

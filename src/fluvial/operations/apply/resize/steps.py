@@ -22,7 +22,7 @@ from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.errors import FluvialError, LeaseLostError
 from fluvial.operations.apply.executor import Step
 from fluvial.operations.apply.moving.placing import SplitKeysError
-from fluvial.operations.apply.planning.protection import protect_resized_views
+from fluvial.operations.apply.protection import protect_resized_views
 from fluvial.operations.apply.resize.switching import LostSeedError, install_seeds, with_split_keys
 from fluvial.operations.apply.steps.context import Run
 from fluvial.stream_apps.checkpoints.opening import lease_files

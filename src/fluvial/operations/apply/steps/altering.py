@@ -22,12 +22,12 @@ from fluvial.deployment.provision.tables import change_schema
 from fluvial.deployment.provision.topic_settings import restore_retentions
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.deployment.snapshots.schema_ids import list_settled_topics, read_recorded_schemas
+from fluvial.operations.apply.changes import Alterations, RestoredRows
+from fluvial.operations.apply.edits.old_rows import publish_restored_rows
+from fluvial.operations.apply.edits.view_columns import publish_converted_rows
 from fluvial.operations.apply.executor import Step
 from fluvial.operations.apply.loading.erasures import drop_erased_rows
-from fluvial.operations.apply.planning.changes import Alterations, RestoredRows
 from fluvial.operations.apply.steps.context import Run
-from fluvial.operations.apply.views.edits.view_columns import publish_converted_rows
-from fluvial.operations.apply.views.old_rows import publish_restored_rows
 from fluvial.operations.apply.views.saved_rows import drop_saved_rows
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX

@@ -13,16 +13,15 @@ from fluvial.base.transport.deployment import DeploymentRecord, Status, store_de
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.journal import Journal
-from fluvial.operations.apply.outcome import Applied
-from fluvial.operations.apply.planning.changes import ChangePlan
-from fluvial.operations.apply.planning.kept_partitions import with_kept_partitions
-from fluvial.operations.apply.views.live_changes import can_reload, list_live_former_views
+from fluvial.operations.apply.changes import Applied, ChangePlan
+from fluvial.operations.apply.kept_partitions import with_kept_partitions
 from fluvial.operations.running.preloading import WorkerPreloader
 from fluvial.operations.running.waiting import Services
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.plan.applied import AppliedDeclarations, encode_applied
 from fluvial.stream_apps.plan.graph import Catalog
+from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep
 
@@ -135,3 +134,26 @@ class Run:
         schema = self.catalog.schema_of(view.result_topic)
         with open_registry(self.settings.registry) as registry:
             return Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
+
+
+def can_reload(plan: ChangePlan, catalog: Catalog) -> bool:
+    """Return whether a plan leaves copies, stored rows and the topics of all these as they are."""
+    sql_names = {*catalog.tables, *(view.name for view in catalog.views)}
+    changed_names = {change.name for change in plan.changes if change.action not in ("remove", "configure", "resolve")}
+    read_topics = set(catalog.plans())
+    # A loss of the shuffle topic rebuilds its views. Otherwise, its checkpoints only go because its last view has left.
+    if not any(SHUFFLE in view.topics for view in catalog.views if view.name in changed_names):
+        read_topics.discard(catalog.shuffle_topic)
+    has_lost_topics = not read_topics.isdisjoint(plan.alterations.lost_topics)
+    return changed_names <= sql_names and not (plan.alterations.copies or has_lost_topics)
+
+
+def list_live_former_views(plan: ChangePlan, catalog: Catalog) -> tuple[str, ...]:
+    """Return the views whose former versions may go on until the new ones have caught up."""
+    held_views = [view for view in catalog.views if plan.deployment.is_held(view.name)]
+    # Two versions cannot share the view's own shuffle topic, nor continue in one that has lost records.
+    return tuple(
+        view.name
+        for view in held_views
+        if view.own_shuffle_topic not in (*view.topics.values(), *plan.alterations.lost_topics)
+    )

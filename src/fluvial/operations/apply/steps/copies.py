@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from fluvial.base.transport.deployment import RebuildInput
+from fluvial.operations.apply.changes import CopyChange, NewCopy
 from fluvial.operations.apply.executor import Step
-from fluvial.operations.apply.planning.copies import CopyChange, NewCopy
 from fluvial.operations.apply.recopying import Recopying, keep_copy
 from fluvial.operations.apply.steps.context import Run
 from fluvial.stream_apps.declare.topics import Topic

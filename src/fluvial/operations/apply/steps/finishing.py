@@ -7,21 +7,22 @@ from functools import partial
 
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.progress import ProgressUpdate
+from fluvial.base.transport.admin import existing_topics
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.changes.deployed import delete_checkpoints, delete_unused_seeds
 from fluvial.deployment.changes.progress import RebuildProgress
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.deployment.provision.topics import delete_topics
+from fluvial.operations.apply.edits.old_rows import delete_old_view_rows
 from fluvial.operations.apply.executor import Step
-from fluvial.operations.apply.planning.removed_alerts import RemovedAlerts, has_alerts_topic
-from fluvial.operations.apply.resize.cleanup import delete_other_divisions
 from fluvial.operations.apply.steps.context import Rebuilt, Run
+from fluvial.operations.apply.steps.held_rows import HeldRows, list_ended_views, publish_switchover_marks
+from fluvial.operations.apply.steps.old_divisions import delete_other_divisions
 from fluvial.operations.apply.views.alerts import hand_over_alerts, mark_replacement, read_active_alerts
-from fluvial.operations.apply.views.held_rows import HeldRows, list_ended_views, publish_switchover_marks
-from fluvial.operations.apply.views.old_rows import delete_old_view_rows
-from fluvial.operations.apply.views.optional_rows import discard_optional_rows, repair_optional_rows
-from fluvial.operations.apply.views.own_shuffles import delete_own_shuffles
-from fluvial.operations.apply.views.saved_rows import save_tables
+from fluvial.operations.apply.views.removed_alerts import RemovedAlerts, has_alerts_topic
+from fluvial.operations.apply.views.saved_rows import discard_optional_rows, repair_optional_rows, save_tables
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, remove_unused_files
+from fluvial.stream_apps.plan.upgrade.released_plans import list_ended_shuffle_topics
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
@@ -192,7 +193,12 @@ class CleanUp(Step[Run]):
         if run.catalog.tables:
             delete_other_divisions(settings, run.catalog)
         delete_unused_seeds(settings, read_deployment(settings))
-        delete_own_shuffles(settings, run.catalog, run.deployment)
+        digests = {
+            name: rebuild.digest for name, rebuild in run.deployment.rebuilds.items() if rebuild.status == "done"
+        }
+        if topics := list_ended_shuffle_topics(run.catalog.newest.views, digests):
+            delete_checkpoints(settings, topics)
+            delete_topics(run.admin, sorted(existing_topics(settings.kafka).intersection(topics)))
         for name in filter(run.deployment.is_removed, run.deployment.rebuilds):
             if name.startswith(TABLE_PREFIX):
                 open_checkpoints_for_writing(settings).drop_listed_table(name.removeprefix(TABLE_PREFIX))

@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 
 from fluvial.base.transport.deployment import Status
 from fluvial.deployment.journal import Journal
+from fluvial.operations.apply.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.executor import Step
-from fluvial.operations.apply.planning.changes import ChangePlan, PlanOptions
 from fluvial.operations.apply.steps import altering, finishing, read_blocks, starting
 from fluvial.operations.apply.steps.context import Rebuilt, Run, adopt_plans, select_rebuilt
 from fluvial.settings import Settings

@@ -10,13 +10,13 @@ from fluvial.deployment.provision.topics import create_missing_topics, topic_spe
 from fluvial.deployment.snapshots.erasures import spread_erasure_number
 from fluvial.deployment.snapshots.schema_ids import record_schemas
 from fluvial.deployment.upgrade.bucket_indexes import complete_bucket_indexes
-from fluvial.operations.apply.continuing import ContinuedViews
+from fluvial.operations.apply.changes import Refill
 from fluvial.operations.apply.executor import Step
-from fluvial.operations.apply.loading.present import add_present_views
-from fluvial.operations.apply.planning.changes import Refill
+from fluvial.operations.apply.seeding.continuing import ContinuedViews
+from fluvial.operations.apply.seeding.dead_letters import settle_late_letters
+from fluvial.operations.apply.seeding.present_views import add_present_views
+from fluvial.operations.apply.seeding.tables import store_seeds
 from fluvial.operations.apply.steps.context import Run
-from fluvial.operations.apply.table_seeding import store_seeds
-from fluvial.operations.apply.views.dead_letters import settle_late_letters
 from fluvial.operations.apply.views.refill import confirm_refills, refill_tables
 from fluvial.operations.backups.restore import Survey
 from fluvial.operations.backups.undo import is_shorter

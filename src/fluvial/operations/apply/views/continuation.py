@@ -1,55 +1,23 @@
 """Decides which of the views that a restore rebuilds continue their state in a snapshot, instead of computing it."""
 
 import copy
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
-from fluvial.base.transport.deployment import ReplacedTask, ViewRebuild
+from fluvial.base.transport.deployment import ReplacedTask
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.operations.apply.planning.copies import PlanSources
+from fluvial.operations.apply.histories import Continuation
+from fluvial.operations.apply.loading.loader import StateLoader
+from fluvial.operations.apply.loading.snapshots import SnapshotViews
+from fluvial.operations.apply.sources import PlanSources
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
+from fluvial.operations.apply.views.tables import TablePlanner
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
-from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.tables.history import TableHistory
-
-if TYPE_CHECKING:
-    from fluvial.operations.apply.loading.loader import StateLoader
-    from fluvial.operations.apply.loading.snapshots import SnapshotViews
-    from fluvial.operations.apply.views.tables import TablePlanner
-
-
-@dataclass(frozen=True, slots=True)
-class Continuation:
-    """How one view continues.
-
-    Attributes:
-        view: it has the plan of the snapshot.
-        snapshot_id: `PRESENT_STATE` if it continues its checkpoints; see `unchanged_views`.
-        rebuild: its last one before the snapshot, which says what its state lacks.
-        gaps: what it may miss of each table whose records since the snapshot are gone, if events have expired since.
-        former_tables: the declarations with which workers have read those of its tables that are converted now, by name.
-        is_resumed: whether it continues the seeds of an interrupted run instead.
-        former_view: its plan with the names that the columns have in that state, if some are renamed now.
-    """
-
-    view: PlannedView
-    snapshot_id: str
-    rebuild: ViewRebuild
-    gaps: Mapping[str, str]
-    former_tables: Mapping[str, SqlTable] = field(default_factory=dict)
-    is_resumed: bool = False
-    former_view: PlannedView | None = None
-
-    @property
-    def stored_view(self) -> PlannedView:
-        """The plan with which its state is loaded."""
-        return self.former_view or self.view
 
 
 def plan_continuation(

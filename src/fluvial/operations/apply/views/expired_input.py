@@ -12,10 +12,10 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import APPLY_HINT, FrozenRows
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.operations.apply.planning.changes import Change
-from fluvial.operations.apply.views.edits.view_losses import RowRange, ViewLosses
+from fluvial.operations.apply.changes import Change
+from fluvial.operations.apply.edits.view_losses import RowRange, ViewLosses
+from fluvial.operations.apply.histories import ViewHistories, ViewHistory
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
-from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.plan.views.expiry.bounds import Bounds, scan_bounds
 from fluvial.stream_apps.plan.views.expiry.completeness import Completeness, FrozenTimes, name_old_rows
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import list_first_stateful_nodes

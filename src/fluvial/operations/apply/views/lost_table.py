@@ -10,7 +10,7 @@ from fluvial.base.transport.admin import count_partitions
 from fluvial.base.transport.deployment import AcceptedLoss, FrozenRows
 from fluvial.deployment.monitoring.incomplete import CASSANDRA_LOSS
 from fluvial.deployment.stores.losses import Loss
-from fluvial.operations.apply.planning.changes import Change, Refill
+from fluvial.operations.apply.changes import Change, Refill
 from fluvial.operations.apply.views.refill import count_unknown_rows
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic

@@ -4,24 +4,12 @@ Any row of a view may depend on any record, so a view is replaced as a whole. It
 something, that needs the user's consent, also for a new view, and the rebuild records it.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
 
-from fluvial.base.diagnostics.counts import join_names
-from fluvial.base.formats.avro.sql_types import (
-    IGNORES_CONFLICTS,
-    IGNORES_UNKNOWN_FIELDS,
-    SQL_TABLE,
-    SQL_TYPE,
-    TAKES_TIME_OF_RECEIPT,
-)
-from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import PRESENT_STATE, AcceptedLoss, KeptGeneration, Rebuild, ViewRebuild
 from fluvial.deployment.changes import HarmlessLoss
 from fluvial.deployment.changes.compare import (
-    describe_changes,
     find_state_failures,
     has_state,
     lost_checkpoints,
@@ -32,25 +20,19 @@ from fluvial.deployment.changes.views.plan_versions import choose_sharing_versio
 from fluvial.deployment.changes.views.removals import list_components
 from fluvial.deployment.monitoring.incomplete import find_incomplete_views, read_copier_gaps
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.deployment.provision.table_subjects import (
-    compare_table_schema,
-    is_latest,
-    list_later_versions,
-    list_unreadable_columns,
-)
-from fluvial.deployment.provision.topic_settings import find_unsafe_topics
-from fluvial.deployment.provision.topics import topic_specs
+from fluvial.operations.apply.changes import Change, PlanOptions, table_effects
+from fluvial.operations.apply.edits.view_columns import ViewEdit
+from fluvial.operations.apply.edits.view_losses import ViewLosses, describe_replacement
+from fluvial.operations.apply.histories import Continuation, ViewHistories, ViewHistory
 from fluvial.operations.apply.loading.states import UNFINISHED
-from fluvial.operations.apply.planning.changes import Change, PlanOptions, table_effects
-from fluvial.operations.apply.planning.copies import NewCopy, PlanSources
+from fluvial.operations.apply.sources import Damage, PlanSources
 from fluvial.operations.apply.views.continuation import plan_continuation, would_lose_results
-from fluvial.operations.apply.views.edits.view_columns import ViewEdit
-from fluvial.operations.apply.views.edits.view_losses import ViewLosses, describe_replacement
 from fluvial.operations.apply.views.expired_input import ExpiredInput
-from fluvial.operations.apply.views.kept_generation import plan_kept_generation
+from fluvial.operations.apply.views.lost_table import LostTable
 from fluvial.operations.apply.views.plan_choice import choose_plan
-from fluvial.operations.apply.views.row_identity import overwrites_rows
-from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
+from fluvial.operations.apply.views.row_replacement import overwrites_rows, plan_kept_generation
+from fluvial.operations.apply.views.tables import ALL_RECORDS, TablePlanner
+from fluvial.operations.apply.views.unchanged_views import DeployedVersion, PresentStates
 from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -58,14 +40,7 @@ from fluvial.stream_apps.plan.views.step import HAS_IDS_BY_KEY, TABLE_PREFIX
 from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
 from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 
-if TYPE_CHECKING:
-    from fluvial.operations.apply.views.continuation import Continuation
-    from fluvial.operations.apply.views.lost_table import LostTable
-    from fluvial.operations.apply.views.tables import TablePlanner
-    from fluvial.operations.apply.views.unchanged_views import DeployedVersion, PresentStates
-
 _LOST_RECORDS = f"the stored table (`fluvial storage restore`), or `fluvial apply --incomplete`. {REPAIR_HINT}"
-ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
 _KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
 _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
 _FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
@@ -77,22 +52,6 @@ _MISSING_ROWS = HarmlessLoss(
     "its rows for a while: with --no-wait, the new Cassandra table is incomplete until they are written"
 )
 _NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
-_READABLE_RECORDS = (
-    "columns with which its existing records can be read: new ones must allow null, and Avro must be able to read "
-    "a changed type from the former one, such as BIGINT from INTEGER, but not the reverse. "
-    "A renamed column needs the option renamed_from. For other changes, publish the records again into a new table"
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Damage:
-    """The topics with lost records or more partitions, the generations of lost rows, and the new and repaired copies."""
-
-    emptied: Collection[str]
-    widened: Collection[str]
-    generations: Mapping[str, int]
-    new_copies: Mapping[str, NewCopy]
-    repaired_copies: Collection[str] = ()
 
 
 class ViewPlanner:
@@ -621,61 +580,3 @@ def forget_repaired_losses(rebuilds: Mapping[str, Rebuild], tables: "Collection[
             losses = tuple(loss for loss in rebuild.losses if (loss.kind, loss.topic) not in repaired_losses)
             records[name] = replace(rebuild, losses=losses)
     return records
-
-
-def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[Change]:
-    """Yield a change for each table whose schema is not the latest one. `CopyPlanner` compares the external ones."""
-    for table in sources.catalog.tables.values():
-        schema = sources.catalog.schema_of(table.topic)
-        subject = f"{table.topic}-value"
-        if table.source or SQL_TABLE not in schema or is_latest(sources.registry, subject, schema):
-            continue
-        if (comparison := compare_table_schema(sources.registry, subject, schema)) is None:
-            yield Change(table.name, "add", 0, effects=(f"create the topic {table.topic}",))
-            continue
-        registered, is_compatible = comparison
-        before = _describe_table(registered)
-        after = _describe_table(schema)
-        renames = {old: new for old, new in table.new_names.items() if f"column {old}" in before}
-        for old, new in renames.items():
-            before[f"column {new}"] = before.pop(f"column {old}")
-        reasons = [f"column {old} is renamed to {new}" for old, new in renames.items()]
-        if before != after:
-            reasons += describe_changes(before, after)
-        reasons = reasons or ["its options, constraints or defaults, or the order of its columns, have changed"]
-        needs = [] if is_compatible else [_READABLE_RECORDS]
-        effect = "register its new schema; gateways follow the workers, and other producers use it after a restart"
-        change = Change(table.name, "alter", 0, tuple(reasons), (effect,), needs=tuple(needs))
-        is_undone = table.name in options.restored and options.restored[table.name].rebuild is not None
-        if needs and is_undone and (versions := list_later_versions(sources.registry, subject, schema)):
-            withdrawal = f"soft-delete the later versions of subject {subject}: {', '.join(map(str, sorted(versions)))}"
-            columns = list_unreadable_columns(sources.registry, subject, schema)
-            loss = f"the records of these versions that have no fitting value of {', '.join(columns)}; they become dead letters"
-            change = replace(change, effects=(withdrawal,), losses=(loss,) if columns else (), needs=())
-        yield change
-
-
-def plan_topic_settings(sources: PlanSources) -> Iterator[Change]:
-    """Yield a change for each group of topics that could lose records for the same reason."""
-    kafka = sources.settings.kafka
-    specs = topic_specs(sources.catalog, kafka, sources.settings.worker.group)
-    groups = defaultdict[tuple[str, str], list[str]](list)
-    for unsafe in find_unsafe_topics(KafkaAdmin.connect(kafka), specs):
-        groups[f"{unsafe.problem}, so {unsafe.risk}", f"set {unsafe.assignments}"].append(unsafe.topic)
-    for (reason, effect), topics in groups.items():
-        yield Change(join_names(topics), "configure", 0, (reason,), (effect,))
-
-
-def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:
-    rules = schema.get(SQL_TABLE, {})
-    not_null = rules.get("not_null", ())
-    return {
-        "record key": f"({', '.join(rules.get('record_key', ()))})",
-        "unknown_fields": "'ignore'" if schema.get(IGNORES_UNKNOWN_FIELDS) else "'reject'",
-        "missing_time": "'received'" if schema.get(TAKES_TIME_OF_RECEIPT) else "'reject'",
-        "on_conflict": "'ignore'" if schema.get(IGNORES_CONFLICTS) else "'reject'",
-    } | {
-        f"column {field['name']}": field[SQL_TYPE] + (" NOT NULL" if field["name"] in not_null else "")
-        for field in schema["fields"]
-        if SQL_TYPE in field
-    }

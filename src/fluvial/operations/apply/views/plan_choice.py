@@ -5,9 +5,9 @@ from functools import cache
 
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version, count_shared_parts
 from fluvial.deployment.provision.alterations import TableChange
+from fluvial.operations.apply.histories import ViewHistories
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
-from fluvial.operations.apply.views.view_history import ViewHistories
 from fluvial.stream_apps.plan.upgrade.released_plans import is_worth_sharing
 from fluvial.stream_apps.plan.views.expiry.suitability import suits_retention
 from fluvial.stream_apps.plan.views.planned import PlannedView

@@ -27,7 +27,7 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.provision.alterations import alter_table
 from fluvial.deployment.provision.deployment import provision_keyspace
 from fluvial.deployment.stores.sink_progress import begin_refill, end_refill, has_table
-from fluvial.operations.apply.planning.changes import Refill
+from fluvial.operations.apply.changes import Refill
 from fluvial.settings import Settings
 from fluvial.sinks.deletions import deletion_batches
 from fluvial.sinks.rows import RowTimestamps, row_batches, writable_rows

@@ -13,8 +13,8 @@ from fluvial.base.transport.deployment import FrozenRows, ViewRebuild
 from fluvial.base.transport.erased import read_skipped_by_views
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.operations.apply.histories import ViewHistories, ViewHistory
 from fluvial.operations.apply.loading.states import StoredStates
-from fluvial.operations.apply.views.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.checkpoints.snapshots import part_of
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog

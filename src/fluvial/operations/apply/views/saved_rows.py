@@ -1,5 +1,6 @@
 """Begins the saved rows of a view with its table: after a rebuild, an upgrade or a gap. All functions block."""
 
+import logging
 from collections.abc import Collection, Iterable
 from functools import partial
 
@@ -12,14 +13,18 @@ from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.stores.view_rows import find_lost_views
+from fluvial.errors import StorageError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints, open_storage
 from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.saved.entries import convert_scanned_rows
 from fluvial.stream_apps.views.saved.folder import SavedRows, ViewFolder, retry_if_replaced
 from fluvial.stream_apps.views.saved.history import RowHistory, read_declared_history
 from fluvial.stream_apps.views.saved.saving import replace_rows
+
+log = logging.getLogger(__name__)
 
 
 def save_tables(
@@ -89,3 +94,42 @@ def _replace_by_table(settings: Settings, history: RowHistory, layout: ViewLayou
         replace_rows(
             history.folder, saved, (convert_scanned_rows(layout, cells) for cells in parts), settings.clients.now_ms()
         )
+
+
+def discard_optional_rows(settings: Settings, names: Collection[str]) -> None:
+    """Discard the optional saved rows of rebuilt views. After a set-back of Kafka, even their offsets would be wrong."""
+    storage = _open_storage(settings) if names else None
+    if storage is None:
+        return
+
+    def discard(name: str) -> None:
+        folder = ViewFolder(storage, name)
+        if folder.is_optional and folder.saved is not None:
+            folder.discard()
+
+    for name in names:
+        retry_if_replaced(partial(discard, name))
+
+
+def repair_optional_rows(settings: Settings, views: Collection[PlannedView], report: ReportProgress) -> None:
+    """Save the tables of the views whose files and result topics together lack rows."""
+    storage = _open_storage(settings) if views else None
+    if storage is None:
+        return
+    logs = read_logs(settings, [view.result_topic for view in views])
+    try:
+        for view in (view for view in views if view.result_topic in logs):
+            topic = logs[view.result_topic]
+            folder = ViewFolder(storage, view.name)
+            saved = folder.saved
+            has_gap = topic.has_deleted(saved.next_offsets if saved else ()) or (
+                saved and not saved.is_continued_by(topic)
+            )
+            if has_gap and (folder.is_optional or not folder.version) and storage.has_marker():
+                save_optional_table(settings, storage, view.layout, report)
+    except StorageError as error:
+        log.warning("scans of some views will read Cassandra: %s", error)
+
+
+def _open_storage(settings: Settings) -> FileStorage | None:
+    return open_storage(settings, KafkaAdmin.connect(settings.kafka)) if settings.storage.url else None

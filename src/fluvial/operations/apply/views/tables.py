@@ -5,11 +5,21 @@ from dataclasses import replace
 from functools import cached_property
 
 from fluvial.base.diagnostics.counts import count_of
-from fluvial.base.formats.avro.sql_types import SQL_TABLE
+from fluvial.base.formats.avro.sql_types import (
+    SQL_TABLE,
+)
+from fluvial.base.formats.durations import format_duration
 from fluvial.base.formats.parsing.timestamps import iso_from_ms
-from fluvial.base.transport.deployment import AcceptedLoss, Rebuild, RebuildInput
+from fluvial.base.transport.deployment import (
+    AcceptedLoss,
+    DeploymentRecord,
+    Rebuild,
+    RebuildInput,
+)
 from fluvial.deployment.changes import ChangeError, HarmlessLoss
-from fluvial.deployment.changes.compare import describe_changes
+from fluvial.deployment.changes.compare import (
+    describe_changes,
+)
 from fluvial.deployment.changes.views.edits.counts import EditCounts
 from fluvial.deployment.changes.views.edits.declarations import rename_columns
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerTable
@@ -18,20 +28,26 @@ from fluvial.deployment.changes.views.routed_rows import choose_rows_class
 from fluvial.deployment.changes.views.table_changes import LogFate, TableRecipe, TableSeeds
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import TableRows
-from fluvial.deployment.provision.table_subjects import list_unfitting_columns
+from fluvial.deployment.provision.table_subjects import (
+    list_unfitting_columns,
+)
 from fluvial.errors import LostFileError
-from fluvial.operations.apply.planning.changes import Change, PlanOptions
-from fluvial.operations.apply.planning.copies import NewCopy, PlanSources
-from fluvial.operations.apply.views.edits.defaults import describe_replaced_defaults, list_replaced_defaults
+from fluvial.operations.apply.changes import Change, NewCopy, PlanOptions
+from fluvial.operations.apply.edits.defaults import describe_replaced_defaults, list_replaced_defaults
+from fluvial.operations.apply.sources import Damage, PlanSources
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
-from fluvial.operations.apply.views.plan import ALL_RECORDS, Damage
-from fluvial.operations.apply.views.retentions import plan_retention
+from fluvial.stream_apps.plan.views.nodes import POSITION
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.plan.views.table_schemas import describe_routing
-from fluvial.stream_apps.views.tables.history import Period, TableHistory
+from fluvial.stream_apps.views.messages.expiry_marks import compute_horizon
+from fluvial.stream_apps.views.storage.changes import numbers_of
+from fluvial.stream_apps.views.tables.history import Period, TableHistory, find_accepted_retention
 from fluvial.stream_apps.views.tables.origin_offsets import count_between
 from fluvial.stream_apps.views.tables.widening import find_type_conflicts
+
+ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
+
 
 _IDENTITY = (
     "an identity, by which stored events are recognized in the new copy; or --keep-copies. --incomplete drops them"
@@ -565,3 +581,36 @@ class TablePlanner:
         if self._fate in ("recreated", "truncated") and self.has_rows:
             newest_ms = max(period.newest_ms or 0 for one in self._former.partitions for period in one.history.periods)
             yield f"any lost records that it had not stored yet; its newest row is of {iso_from_ms(newest_ms)}", ""
+
+
+def plan_retention(former: FormerTable, rows: TableRows, deployment: DeploymentRecord, now_ms: int) -> Change | None:
+    """Return the change, if there is one. Blocking."""
+    table = former.step.table
+    histories = [partition.history for partition in former.partitions]
+    accepted_ms = find_accepted_retention(table.name, histories, deployment)
+    if accepted_ms == table.retention_ms or not (histories or table.name in deployment.retentions):
+        return None
+    before, after = (format_duration(one) if one else "unlimited" for one in (accepted_ms, table.retention_ms))
+    reasons = (f"retention changes from {before} to {after}",)
+    if not table.retention_ms or 0 < accepted_ms < table.retention_ms:
+        effects = ["keep its rows for longer"]
+        if horizon_ms := max((history.horizon_ms for history in histories), default=0):
+            effects.append(f"still lack and refuse the events before {iso_from_ms(horizon_ms)}")
+        return Change(table.name, "alter", 0, reasons, tuple(effects))
+    horizon_ms = compute_horizon(now_ms, table.retention_ms)
+    effect = f"drop events {after} after their {table.time}, and make older arrivals dead letters; no view changes"
+    loss = f"its events before {iso_from_ms(horizon_ms)}: {_count_rows_before(rows, horizon_ms):,} stored rows"
+    return Change(table.name, "alter", 0, reasons, (effect,), losses=(loss,))
+
+
+def _count_rows_before(rows: TableRows, horizon_ms: int) -> int:
+    """Count the rows before a horizon. It only reads the files that the horizon divides."""
+    horizon = 1000 * horizon_ms
+    runs = (run for table in rows.unedited for run in table.store.runs)
+    count = 0
+    for page in (page for run in runs for page in run.pages):
+        if page.greatest_position < horizon:
+            count += page.rows
+        elif page.least_position < horizon:
+            count += int((numbers_of(page.open([POSITION]), POSITION) < horizon).sum())
+    return count

@@ -4,22 +4,21 @@ A view in which only the names of columns change counts as unchanged.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.transport.deployment import PRESENT_STATE
 from fluvial.deployment.changes.compare import find_state_failures, list_deployed_digests, lost_checkpoints
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.operations.apply.edits.renamed_views import Renames
+from fluvial.operations.apply.histories import Continuation
 from fluvial.operations.apply.loading.states import UNFINISHED, StoredStates
-from fluvial.operations.apply.views.continuation import Continuation, list_reused_names
-from fluvial.operations.apply.views.renamed_views import Renames
+from fluvial.operations.apply.views.continuation import list_reused_names
+from fluvial.operations.apply.views.tables import TablePlanner
 from fluvial.operations.backups.checking import FileChecker, list_files
 from fluvial.stream_apps.plan.views.duckdb_version import with_installed_duckdb
 from fluvial.stream_apps.plan.views.planned import PlannedView
-
-if TYPE_CHECKING:
-    from fluvial.operations.apply.views.tables import TablePlanner
 
 
 class DeployedVersion(NamedTuple):

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from fluvial.operations.apply.resize import former_tasks
-from fluvial.operations.apply.resize.former_tasks import FormerTasks
+from fluvial.operations.apply.resize import replaced_tasks
+from fluvial.operations.apply.resize.replaced_tasks import FormerTasks
 from fluvial.settings import Settings
 from support.routed_tasks import EVENTS, declare
 
@@ -35,12 +35,12 @@ async def test_workers_can_finish_their_epoch_behind_sealed_tables(
         return []
 
     admin = Mock(describe_group=lambda _: Mock(members=members))
-    monkeypatch.setattr(former_tasks, "KafkaAdmin", Mock(connect=lambda _: admin))
-    monkeypatch.setattr(former_tasks, "GroupProgress", lambda *_, **__: Mock(lag=read_lag))
-    monkeypatch.setattr(former_tasks, "open_checkpoints", Mock())
-    monkeypatch.setattr(former_tasks, "publish_output", publish)
-    monkeypatch.setattr(former_tasks, "POLL_SECONDS", 0)
-    monkeypatch.setattr(former_tasks, "LAST_EPOCH_SECONDS", patience_seconds)
+    monkeypatch.setattr(replaced_tasks, "KafkaAdmin", Mock(connect=lambda _: admin))
+    monkeypatch.setattr(replaced_tasks, "GroupProgress", lambda *_, **__: Mock(lag=read_lag))
+    monkeypatch.setattr(replaced_tasks, "open_checkpoints", Mock())
+    monkeypatch.setattr(replaced_tasks, "publish_output", publish)
+    monkeypatch.setattr(replaced_tasks, "POLL_SECONDS", 0)
+    monkeypatch.setattr(replaced_tasks, "LAST_EPOCH_SECONDS", patience_seconds)
     factory = Mock(plans=CATALOG.plans(), partitions={TABLE: 2, SHUFFLE: 2})
 
     await FormerTasks(Settings(), factory, Mock(), Mock()).seal(Mock(), 1)

@@ -7,10 +7,10 @@ import pytest
 from fluvial import Declaration
 from fluvial.deployment.changes.views.plan_versions import choose_sharing_version
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan
+from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan, list_ended_shuffle_topics
 from fluvial.stream_apps.plan.views.expiry.suitability import suits_retention
 from fluvial.stream_apps.plan.views.planned import OtherPlans
-from support.released_plans import in_version, list_continued_digests
+from support.released_plans import in_version, list_continued_digests, list_versions
 
 TABLES = """
 CREATE TABLE readings (meter TEXT NOT NULL, t TIMESTAMPTZ NOT NULL, power INT) WITH (key = 'meter', time = 't'{retention});
@@ -77,3 +77,15 @@ def test_new_retention_ends_a_plan_that_needs_expired_events():
     [lasting] = plan_views(f"v AS {select}")
     [expiring] = plan_views(f"v AS {select}", retention=RETENTION)
     assert not expiring.can_continue(lasting.digest)
+
+
+def test_own_shuffle_topic_ends_with_a_rebuild_onto_any_plan_with_the_shared_one():
+    [view] = plan_views("v AS SELECT power, count(*) AS n FROM readings GROUP BY ALL")
+    for plan in (view, *list_versions(view)):
+        uses_own_topic = view.own_shuffle_topic in plan.topics.values()
+        assert uses_own_topic == (plan in list_versions(view)[:2])
+        assert list_ended_shuffle_topics([view], {"v": plan.digest}) == (
+            [] if uses_own_topic else [view.own_shuffle_topic]
+        )
+    assert list_ended_shuffle_topics([view], {"v": "of another query"}) == []
+    assert list_ended_shuffle_topics([view], {}) == []

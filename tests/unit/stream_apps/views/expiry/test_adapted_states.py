@@ -7,9 +7,9 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
+from fluvial.operations.apply.edits.derived_columns import derive_columns
+from fluvial.operations.apply.seeding.adapted_states import adapt_state
 from fluvial.operations.apply.views.adaptations import StoredState, can_lack, plan_adaptation
-from fluvial.operations.apply.views.adapted_states import adapt_state
-from fluvial.operations.apply.views.edits.derived_columns import derive_columns
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.expiry.contents import FrozenContents, describe_contents

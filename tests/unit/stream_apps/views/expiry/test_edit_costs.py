@@ -8,8 +8,8 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.operations.apply.views.edits.view_columns import ViewEdit
-from fluvial.operations.apply.views.edits.view_losses import ViewLosses
+from fluvial.operations.apply.edits.view_columns import ViewEdit
+from fluvial.operations.apply.edits.view_losses import ViewLosses
 from fluvial.operations.apply.views.expired_input import EXPIRED_EVENTS, ExpiredInput
 from fluvial.settings import DEFAULT_CLIENTS
 from fluvial.stream_apps.plan.graph import Catalog

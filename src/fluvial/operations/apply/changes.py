@@ -1,8 +1,8 @@
-"""The options and the result of `fluvial plan`."""
+"""The options of `fluvial plan` and `fluvial apply`, the plan that they make, and the result of carrying it out."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.deployment.changes import ChangeError, HarmlessLoss
@@ -10,18 +10,18 @@ from fluvial.deployment.changes.views.table_changes import TableSeeds
 from fluvial.deployment.provision.alterations import TableChange
 from fluvial.deployment.snapshots.model import RestoredTable
 from fluvial.operations.apply.executor import PlanAgain, Step
-from fluvial.operations.apply.planning.copies import CopyChange
-from fluvial.operations.apply.views.view_history import ViewHistories
+from fluvial.operations.apply.histories import Continuation, ViewHistories
+from fluvial.stream_apps.declare.topics import Topic
+from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.plan.applied import AppliedDeclarations
 from fluvial.stream_apps.views.saved.folder import SavedView
 
 if TYPE_CHECKING:
     from fluvial.operations.apply.loading.loader import StateLoader
     from fluvial.operations.apply.loading.snapshots import SnapshotViews
-    from fluvial.operations.apply.steps.context import Run
-    from fluvial.operations.apply.views.continuation import Continuation
     from fluvial.operations.backups.restore import Survey
     from fluvial.stream_apps.views.messages.marks import ErasureMark
+
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
 # "copy": the declaration of an external topic has changed.
@@ -126,6 +126,38 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
+class NewCopy:
+    """A copy that replaces the present one.
+
+    Attributes:
+        source: the offsets of the source that it has, at the time of the plan.
+        lacks_until_ms: no event that it lacks is later; None if it lacks none.
+    """
+
+    source: Log
+    lacks_until_ms: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class CopyChange:
+    """What happens to the copy ``topic``. Without a ``new_copy``, it keeps its events. The texts are as in `Change`.
+
+    Attributes:
+        first_offsets: copiers skip to these offsets of the source, by partition.
+        forgets_gaps: whether the records that they have skipped so far count as sent again.
+    """
+
+    topic: Topic
+    effects: tuple[str, ...] = ()
+    losses: tuple[str, ...] = ()
+    new_copy: NewCopy | None = None
+    reasons: tuple[str, ...] = ()
+    needs: tuple[str, ...] = ()
+    first_offsets: Mapping[int, int] = field(default_factory=dict)
+    forgets_gaps: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class Refill:
     """How the table of a view gets the rows back that Cassandra has lost.
 
@@ -161,7 +193,7 @@ class SeedPlan:
     tables: tuple[TableSeeds, ...] = ()
     continued_topics: tuple[str, ...] = ()
     histories: ViewHistories = field(default_factory=dict)
-    continuations: "Mapping[str, Continuation]" = field(default_factory=dict)
+    continuations: Mapping[str, Continuation] = field(default_factory=dict)
     snapshot_candidates: frozenset[str] = frozenset()
     replayed_views: "StateLoader | None" = None
 
@@ -233,7 +265,7 @@ class ChangePlan:
     seeds: SeedPlan = field(default_factory=SeedPlan)
     alterations: Alterations = field(default_factory=Alterations)
     rows: KeptRows = field(default_factory=KeptRows)
-    steps: "tuple[Step[Run], ...]" = ()
+    steps: tuple[Step[Any], ...] = ()
 
     @property
     def has_losses(self) -> bool:
@@ -272,3 +304,11 @@ def table_effects(table: TableChange) -> Iterator[str]:
     added: Mapping[str, str] = table.added
     yield from (f"add column {name} ({kind})" for name, kind in added.items())
     yield from (f"drop column {name}" for name in table.dropped)
+
+
+@dataclass(slots=True)
+class Applied:
+    """The result of `fluvial apply`: the numbers of deleted rows by view, and what the user should know or do."""
+
+    deleted_rows: dict[str, int] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)

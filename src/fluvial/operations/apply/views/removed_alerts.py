@@ -25,7 +25,7 @@ from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.base.transport.ranges import read_range
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
-from fluvial.operations.apply.planning.changes import Change
+from fluvial.operations.apply.changes import Change
 from fluvial.serving.alerts.publishing import publish_alerts
 from fluvial.serving.alerts.stored import TABLE, list_alert_ranges, read_batches_of_rule
 from fluvial.settings import Settings

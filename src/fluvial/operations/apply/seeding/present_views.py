@@ -19,10 +19,10 @@ from fluvial.base.transport.offsets import PartitionId
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.snapshots.in_flight import InFlightRecords, capture_in_flight
 from fluvial.errors import FluvialError, StorageUnavailableError
+from fluvial.operations.apply.changes import ChangePlan
 from fluvial.operations.apply.loading.loader import StateLoader, select_plans
 from fluvial.operations.apply.loading.rows import ContinuedRows
 from fluvial.operations.apply.loading.states import States, StoredStates, read_states
-from fluvial.operations.apply.planning.changes import ChangePlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog

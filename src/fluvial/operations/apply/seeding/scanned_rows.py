@@ -19,8 +19,8 @@ from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord, Froz
 from fluvial.base.transport.groups import GroupProgress
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.stored_rows import KeyspaceReader, numbers
-from fluvial.operations.apply.planning.changes import ChangePlan
-from fluvial.operations.apply.views.edits.view_columns import ViewEdit
+from fluvial.operations.apply.changes import ChangePlan
+from fluvial.operations.apply.edits.view_columns import ViewEdit
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.running_views import RunningViews

@@ -18,8 +18,8 @@ from fluvial.base.transport.publisher import open_publisher
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.deployment.changes.views.edits.casts import cast_values
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.operations.apply.views.edits.derived_columns import derive_columns
-from fluvial.operations.apply.views.old_rows import publish_frozen_rows
+from fluvial.operations.apply.edits.derived_columns import derive_columns
+from fluvial.operations.apply.edits.old_rows import publish_frozen_rows
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.sql.renames import resolve_renames
 from fluvial.stream_apps.plan.views.planned import PlannedView

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 
 import numpy as np
@@ -11,6 +12,7 @@ from fluvial.base.diagnostics import failpoints
 from fluvial.base.diagnostics.progress import ProgressUpdate
 from fluvial.base.formats.row_versions import version_of
 from fluvial.base.query.views.versions import VERSION
+from fluvial.base.results.layout import ViewLayout
 from fluvial.base.results.rows import find_expired
 from fluvial.base.transport.admin import partition_counts
 from fluvial.base.transport.publisher import Publisher, open_publisher
@@ -20,12 +22,12 @@ from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.deployment.changes.stored_rows import numbers
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
 from fluvial.deployment.changes.views.published_rows import PublishedRows
+from fluvial.operations.apply.edits.old_rows import find_lasting
 from fluvial.operations.apply.loading.rows import ContinuedRows, choose_rows_topic
 from fluvial.operations.apply.loading.states import read_states
 from fluvial.operations.apply.steps.context import Run
-from fluvial.operations.apply.views.old_rows import find_lasting
-from fluvial.operations.apply.views.row_differences import RowDifferences, open_differences
 from fluvial.services.encoders import topic_encoders
+from fluvial.settings import Settings
 from fluvial.stream_apps.plan.views.nodes import SIGN
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.marks import switchover_mark
@@ -38,14 +40,65 @@ from fluvial.stream_apps.views.messages.result_records import (
 )
 from fluvial.stream_apps.views.runtime.outputs import name_published_rows
 from fluvial.stream_apps.views.runtime.switchover import SWITCHED_TO, read_held_rows
-from fluvial.stream_apps.views.saved.entries import convert_changes, convert_records
-from fluvial.stream_apps.views.saved.merging import open_merge
+from fluvial.stream_apps.views.saved.entries import (
+    DELETED_MS,
+    KEY_DIGEST,
+    convert_changes,
+    convert_records,
+    digest_cells,
+)
+from fluvial.stream_apps.views.saved.merging import EntryMerge, open_merge
 from fluvial.stream_apps.views.storage.changes import ADDED
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.worker.encoding import encode_output
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.stream_apps.worker.output import publish_output
 from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+
+
+class RowDifferences:
+    """Two anti-joins on disk: one by primary key, and one by all cells. Add all entries before you read any."""
+
+    def __init__(self, layout: ViewLayout, by_key: EntryMerge, by_cells: EntryMerge) -> None:
+        self._layout = layout
+        self._by_key = by_key
+        self._by_cells = by_cells
+
+    def add_new_rows(self, entries: pa.Table) -> None:
+        """Add rows of the new version."""
+        self._by_key.add(_without_cells(entries))
+        self._by_cells.add_table_rows(self._identify_by_cells(entries))
+
+    def add_replaceable_rows(self, entries: pa.Table) -> None:
+        """Add published rows that must go unless the new version has their primary key."""
+        self._by_key.add_table_rows(entries)
+
+    def add_trusted_rows(self, entries: pa.Table) -> None:
+        """Add published rows that need not be written again if the new version has the same cells."""
+        self._by_cells.add(_without_cells(self._identify_by_cells(entries)))
+
+    def read_upserts(self) -> Iterator[pa.Table]:
+        """Yield the new rows that are added or changed."""
+        return self._by_cells.read_unknown_rows()
+
+    def read_deletions(self) -> Iterator[pa.Table]:
+        """Yield the published rows that the new version lacks."""
+        return self._by_key.read_unknown_rows()
+
+    def _identify_by_cells(self, entries: pa.Table) -> pa.Table:
+        digests = digest_cells(self._layout, entries, tuple(self._layout.cql_types))
+        return entries.set_column(entries.schema.get_field_index(KEY_DIGEST), KEY_DIGEST, digests)
+
+
+def _without_cells(entries: pa.Table) -> pa.Table:
+    return entries.select([KEY_DIGEST, VERSION, DELETED_MS])
+
+
+@contextmanager
+def open_differences(settings: Settings, layout: ViewLayout) -> Iterator[RowDifferences]:
+    """Provide an empty comparison; raises like `open_merge`."""
+    with open_merge(settings) as by_key, open_merge(settings) as by_cells:
+        yield RowDifferences(layout, by_key, by_cells)
 
 
 async def publish_switchover_marks(run: Run, views: Sequence[PlannedView]) -> None:

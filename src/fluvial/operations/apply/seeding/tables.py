@@ -39,17 +39,17 @@ from fluvial.deployment.changes.views.table_rows import LogListener, continue_pa
 from fluvial.deployment.provision.topics import topic_specs
 from fluvial.deployment.snapshots.erasures import read_folder_erasure
 from fluvial.errors import LostFileError, ViewMemoryError
-from fluvial.operations.apply.continuing import ContinuedViews
+from fluvial.operations.apply.changes import ChangePlan
 from fluvial.operations.apply.moving.placing import KeyPlacement
 from fluvial.operations.apply.moving.tables import TableMove
-from fluvial.operations.apply.planning.changes import ChangePlan
+from fluvial.operations.apply.seeding.continuing import ContinuedViews
+from fluvial.operations.apply.seeding.dead_letters import LetterSettlement, settle_late_letters
+from fluvial.operations.apply.seeding.frozen_seeds import FrozenSeeds
+from fluvial.operations.apply.seeding.scanned_rows import ScannedRows
 from fluvial.operations.apply.views.continuation import list_former_tasks
-from fluvial.operations.apply.views.dead_letters import LetterSettlement, settle_late_letters
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
-from fluvial.operations.apply.views.frozen_seeds import FrozenSeeds
 from fluvial.operations.apply.views.running_views import RunningViews
-from fluvial.operations.apply.views.scanned_rows import ScannedRows
 from fluvial.services.encoders import topic_encoders
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, seed_name

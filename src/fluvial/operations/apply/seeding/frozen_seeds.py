@@ -8,9 +8,9 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.former_tables import FormerPartition
 from fluvial.deployment.changes.views.rewriting import ChoosePartitions
 from fluvial.deployment.changes.views.table_inputs import TableInputs
-from fluvial.operations.apply.views.adapted_states import adapt_state
+from fluvial.operations.apply.seeding.adapted_states import adapt_state
+from fluvial.operations.apply.seeding.frozen_moves import FrozenMove, open_frozen_state
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
-from fluvial.operations.apply.views.frozen_moves import FrozenMove, open_frozen_state
 from fluvial.stream_apps.checkpoints.frozen_states import select_frozen_state
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of, part_of
 from fluvial.stream_apps.plan.views.expiry.first_stateful_nodes import FirstStatefulNode

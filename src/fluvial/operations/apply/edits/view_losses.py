@@ -15,7 +15,7 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.results.rows import find_expired
 from fluvial.base.transport.deployment import FrozenRows
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
-from fluvial.operations.apply.views.edits.view_columns import ViewEdit
+from fluvial.operations.apply.edits.view_columns import ViewEdit
 from fluvial.stream_apps.declare.sql.renames import format_rename, guess_renames
 
 # How long a new table takes to fill on the machine of the benchmark `social-edits`.

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from fluvial.base.transport.deployment import ViewRebuild
 from fluvial.deployment.changes.views.edits.declarations import rename_columns
-from fluvial.operations.apply.views.edits.view_columns import rename_layout
+from fluvial.operations.apply.edits.view_columns import rename_layout
 from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.views.nodes import Fold, Node, Scan, ViewScan
 from fluvial.stream_apps.plan.views.planned import OtherPlans, PlannedView

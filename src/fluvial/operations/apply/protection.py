@@ -7,7 +7,7 @@ from fluvial.base.diagnostics.housekeeping import Housekeeping
 from fluvial.deployment.snapshots.keeper import open_keeper
 from fluvial.deployment.snapshots.model import SnapshotSummary
 from fluvial.errors import FluvialError, OutdatedStorageError, UnknownFormatError
-from fluvial.operations.apply.planning.changes import Change, ChangePlan, PlanOptions
+from fluvial.operations.apply.changes import Change, ChangePlan, PlanOptions
 from fluvial.operations.backups.protected_writes import Protection, describe_way_back, find_snapshot_obstacle
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog

@@ -23,14 +23,14 @@ from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import continue_partition
+from fluvial.operations.apply.changes import ChangePlan
+from fluvial.operations.apply.edits.view_columns import ViewEdit
 from fluvial.operations.apply.loading.erasures import RepeatedErasures
 from fluvial.operations.apply.loading.loader import select_plans
 from fluvial.operations.apply.loading.rows import choose_rows_topic
 from fluvial.operations.apply.moving.later_tables import follow_tables
 from fluvial.operations.apply.moving.restarting import copy_views, restart_stage
-from fluvial.operations.apply.planning.changes import ChangePlan
 from fluvial.operations.apply.views.continuation import find_readable_end
-from fluvial.operations.apply.views.edits.view_columns import ViewEdit
 from fluvial.services.encoders import topic_encoders
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.snapshots import State
