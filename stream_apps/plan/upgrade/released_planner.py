@@ -57,7 +57,7 @@ class ReleasedPlanner:
         with suppress(PipelineError), refusing_oversized(self._request.view):  # then no release has accepted it
             view = self._plan_up_to_6(self._request.view.on_expiry)
             chosen = self._choose_for_retention(view, list_readers) if view.has_expiring_input else self._upgrade(view)
-            return chosen.list_deployable_plans() if chosen else []
+            return chosen.list_continued_versions() if chosen else []
         return []
 
     def list_variants(self) -> list[ReleasedPlan]:

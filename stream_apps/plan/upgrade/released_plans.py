@@ -74,7 +74,7 @@ class ReleasedPlan(PlannedView):
         earlier_plans = {**self.earlier_plans, **self.earlier_compact_plans}
         return replace(self, nodes=self.compact_nodes, compact_nodes=(), earlier_plans=earlier_plans)
 
-    def list_deployable_plans(self) -> "list[ReleasedPlan]":
+    def list_continued_versions(self) -> "list[ReleasedPlan]":
         """Return the view with each plan that workers may continue. The preferred ones come first."""
         plans = []
         for view in (view for view in reversed(self.versions) if view.version >= self.oldest_version):
@@ -141,7 +141,7 @@ class ReleasedPlan(PlannedView):
 def as_first_plan(view: PlannedView) -> ReleasedPlan:
     """Return a view with the plan of version 1, without any planning."""
     values = {one.name: getattr(view, one.name) for one in fields(PlannedView)}
-    return ReleasedPlan(**values | {"nodes": view.outline_nodes})
+    return replace(ReleasedPlan(**values), nodes=view.outline_nodes)
 
 
 def list_shuffle_schemas(view: PlannedView) -> dict[str, dict[str, Any]]:

@@ -11,7 +11,6 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass
-from functools import cache
 
 from fluvial.stream_apps.declare.digest_suffixes import SUFFIX, add_suffix, remove_suffixes
 from fluvial.stream_apps.declare.sql.definitions import SqlColumn, ViewAlert
@@ -48,6 +47,10 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.ViewScan: "ViewScan",
     SqlColumn: "SqlColumn",
     ViewAlert: "ViewAlert",
+}
+# The name and the default of each field that is part of a digest.
+_STORED_FIELDS = {
+    kind: [(field.name, field.default) for field in fields(kind) if field.repr] for kind in STORED_CLASSES
 }
 # Digests have these texts as part of a node's kind. Further obstacles need no entry.
 _STORED_OBSTACLES = {
@@ -105,21 +108,16 @@ def as_stored(value: object) -> object:
     """Return a part of a plan as plain values."""
     if isinstance(value, str | int | None):
         return value
-    if is_dataclass(value):
-        values = ((name, getattr(value, name), default) for name, default in _list_stored_fields(type(value)))
+    if (stored_class := type(value)) in STORED_CLASSES:
+        values = ((name, getattr(value, name), default) for name, default in _STORED_FIELDS[stored_class])
         attributes = {name: as_stored(item) for name, item, default in values if item != default}
         if isinstance(value, nodes.Recompute):
             attributes["kind"] = _format_kind(value)
-        return STORED_CLASSES[type(value)], attributes
+        return STORED_CLASSES[stored_class], attributes
+    assert not is_dataclass(value), f"{stored_class.__name__} needs an entry in STORED_CLASSES"
     if isinstance(value, Mapping):
         return {key: as_stored(item) for key, item in value.items()}
     return [as_stored(item) for item in value] if isinstance(value, tuple | list) else value
-
-
-@cache
-def _list_stored_fields(stored_class: type) -> list[tuple[str, object]]:
-    """Return the name and the default of each field that is part of a digest."""
-    return [(field.name, field.default) for field in fields(stored_class) if field.repr]
 
 
 def _format_kind(node: nodes.Recompute) -> str:

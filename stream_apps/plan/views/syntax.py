@@ -235,7 +235,7 @@ def conjuncts_of(condition: Tree | None) -> list[Tree]:
 
 def walk(tree: Any) -> Iterator[Tree]:
     """Yield every object in a tree, parents first, including those in subqueries."""
-    pending = [tree] if isinstance(tree, dict | list) else []
+    pending: list[Any] = [tree] if isinstance(tree, dict | list) else []
     while pending:
         part = pending.pop()
         if type(part) is dict:

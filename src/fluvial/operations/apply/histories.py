@@ -63,3 +63,10 @@ class Continuation:
     def stored_view(self) -> PlannedView:
         """The plan with which its state is loaded."""
         return self.former_view or self.view
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """Why a view cannot continue a stored state. In a message, ``reason`` follows "because"."""
+
+    reason: str

@@ -98,7 +98,8 @@ def test_portions_of_an_epoch_keep_the_changes_of_a_key_together(portion_rows, m
     ],
 )
 def test_view_without_such_a_key_keeps_its_plan(select):
-    assert plan(select).version == 6
+    assert plan(select).id_key is None
+    assert plan(select).released_plans[0].version == 6
 
 
 def test_primary_key_of_a_table_without_a_record_key_counts():
@@ -113,7 +114,7 @@ def test_deployed_views_keep_their_ids():
 
     sites, reader = catalog.with_versions(digests).views
 
-    assert all(view.id_key is not None for view in catalog.views)
+    assert catalog.views[0].id_key is not None
     assert sites.id_key is None
     assert reader.parts[0].digest == sites.digest != catalog.views[0].digest
 

@@ -43,7 +43,7 @@ async def read_deletion(inputs: TableInputs, deletion: AnnouncedDeletion) -> Cor
     if first < inputs.available_origin_offsets[0] or end > log.end_offsets[0]:
         return None
     marks: list[DeletionMark] = []
-    async for records in read_with_archive(inputs.settings, inputs.recipe.step.table.topic, log, 0, (first, end)):
+    async for records in read_with_archive(inputs.settings, inputs.table.topic, log, 0, (first, end)):
         found = read_deletion_marks(records, LASTING_HEADER).values()
         marks += (mark for mark in found if mark.statement == deletion.statement)
     if not marks:

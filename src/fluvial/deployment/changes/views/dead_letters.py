@@ -21,7 +21,7 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 
 def find_redriven_offsets(inputs: TableInputs) -> ErasedOffsets:
     """Return the records that were sent again. They may be valid by now, but only their copies count. Blocking."""
-    topic = inputs.recipe.step.table.topic
+    topic = inputs.table.topic
     resolutions = DeadLetterLog(inputs.settings.kafka, inputs.registry).resolutions([topic])
     by_partition = defaultdict[int, set[tuple[int, int]]](set)
     for record, resolution in resolutions.items():
@@ -41,7 +41,7 @@ async def _confirm_offsets(inputs: TableInputs, number: int, places: set[tuple[i
     confirmed = {offset for offset, _ in places if offset < available}
     offsets = [offset for offset, _ in places if available <= offset < log.end_offsets[number]]
     bounds = (min(offsets, default=0), max(offsets, default=-1) + 1)
-    async for records in read_with_archive(inputs.settings, inputs.recipe.step.table.topic, log, number, bounds):
+    async for records in read_with_archive(inputs.settings, inputs.table.topic, log, number, bounds):
         rows = np.isin(records.offset, offsets)
         found = zip(records.offset[rows].tolist(), records.timestamp[rows].tolist(), strict=True)
         confirmed.update(offset for offset, _ in places.intersection(found))

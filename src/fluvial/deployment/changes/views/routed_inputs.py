@@ -85,10 +85,10 @@ class RoutedInputs(TableInputs):
     def find_obstacle(self) -> str:
         if all(map(self.has_tail, self.former.partitions)):
             return super().find_obstacle()
-        return f"{self.recipe.step.table.task_topic} lacks records that it has not stored"
+        return f"{self.table.task_topic} lacks records that it has not stored"
 
     def list_missed_deletions(self) -> list[AnnouncedDeletion]:
-        table = self.recipe.step.table
+        table = self.table
         since_ms = 0.0
         if self.recipe.restored is not None and self.former.is_undone:  # only those after the undone write stay
             since_ms = min((write.time_ms for write in self.recipe.restored.undone_writes), default=math.inf)
@@ -122,7 +122,7 @@ class RoutedInputs(TableInputs):
             # Other rows have had all erasures, and the records that Kafka had then are on the list of erased ones.
             reads_archive = count_between(first_offsets, self.former.origin_log.first_offsets)
             if reads_archive or (restored is not None and restored.is_before_erasure):
-                topic = self.recipe.step.table.topic
+                topic = self.table.topic
                 corrections += asyncio.run(read_erasures(self.settings, topic, self.former.origin_log, first_offsets))
         return sorted(corrections, key=lambda correction: sum(correction.offsets))
 
@@ -132,7 +132,7 @@ class RoutedInputs(TableInputs):
         former = self.former
         if all(map(self.has_tail, former.partitions)) and not former.is_replaced:
             return []
-        deletions = [one for one in read_deletions(self.settings.kafka) if one.table == self.recipe.step.table.name]
+        deletions = [one for one in read_deletions(self.settings.kafka) if one.table == self.table.name]
         return [(one, asyncio.run(read_deletion(self, one))) for one in deletions if not self._is_stored(one)]
 
     def _is_stored(self, deletion: AnnouncedDeletion) -> bool:
@@ -144,7 +144,7 @@ class RoutedInputs(TableInputs):
 
     async def read_origin(self, first_offsets: Sequence[int], end_offsets: Sequence[int]) -> AsyncIterator[Merged]:
         """Yield records of the origin and its archive, in the order of a router."""
-        topic = self.recipe.step.table.topic
+        topic = self.table.topic
         log = self.former.origin_log
         if not count_between(first_offsets, log.first_offsets):
             async for merged in read_merged(self.settings.kafka, topic, first_offsets, end_offsets):
@@ -174,7 +174,7 @@ class RoutedInputs(TableInputs):
         return PartitionInput(former, first, history)
 
     def _find_least_offset(self, former: FormerPartition) -> int:
-        table = self.recipe.step.table
+        table = self.table
         loses_primary_key = "primary key" in self.former.description and not table.primary_key
         if not self.recipe.rereads or loses_primary_key or not self.has_tail(former) or self.former.is_replaced:
             return former.next_offset
@@ -188,7 +188,7 @@ class RoutedInputs(TableInputs):
 
     async def _read_first_timestamp(self, number: int, first: int, end: int) -> float:
         """Periods have the times of the origin."""
-        table = self.recipe.step.table
+        table = self.table
         async with aclosing(self.read(number, first, end)) as batches:
             async for records in batches:
                 unpacked = open_packs(records, table.topic)[0].records
@@ -215,7 +215,7 @@ class RoutedInputs(TableInputs):
             return offsets
         async with self._read_tail(former) as batches:
             async for records in batches:
-                packed, _ = open_packs(records, self.recipe.step.table.topic)
+                packed, _ = open_packs(records, self.table.topic)
                 for pack in packed.packs.values():
                     has_gap = count_between(offsets, pack.first_offsets.tolist())
                     if pack.generation == history.router_generation and not has_gap:

@@ -14,6 +14,7 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.views.former_tables import FormerPartition, FormerTable
 from fluvial.deployment.changes.views.table_changes import TableRecipe
 from fluvial.settings import Settings
+from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.bounds import Log
 from fluvial.stream_apps.log.sources import ArchiveSource, TopicSource, archived_ranges
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -40,6 +41,11 @@ class TableInputs:
     former: FormerTable
     last_rebuild: TableRebuild
     recipe: TableRecipe
+
+    @property
+    def table(self) -> SqlTable:
+        """The table as it is declared now."""
+        return self.recipe.step.table
 
     @property
     def has_former_log(self) -> bool:
@@ -73,7 +79,7 @@ class TableInputs:
     def _find_available_offsets(self, log: Log) -> list[int]:
         archive = self.settings.worker.archive
         uses_archive = archive and self.recipe.is_rebuilt and self.has_former_origin and any(log.first_offsets)
-        archived = archived_ranges(str(archive), self.recipe.step.table.topic, log) if uses_archive else {}
+        archived = archived_ranges(str(archive), self.table.topic, log) if uses_archive else {}
         return [archived[number][0] if number in archived else first for number, first in enumerate(log.first_offsets)]
 
     @cached_property
@@ -102,7 +108,7 @@ class TableInputs:
 
     def choose_forks(self, view: PlannedView) -> dict[int, FormerPartition]:
         """Return a view's own rows, for the partitions in which these lack less than the table's."""
-        fields = view.fields_of(self.recipe.step.table.name)
+        fields = view.fields_of(self.table.name)
 
         def count_lacks(history: TableHistory) -> tuple[int, int]:
             return len(self._find_lacks([history]).describe(fields)), history.missing_records
@@ -122,7 +128,7 @@ class TableInputs:
 
     def find_obstacle(self) -> str:
         """Return why workers cannot continue the table, if they cannot."""
-        topic = self.recipe.step.table.topic
+        topic = self.table.topic
         return f"Kafka has deleted records of {topic} that it has not stored" if self.skipped_records else ""
 
     def list_missed_deletions(self) -> list[AnnouncedDeletion]:
@@ -135,20 +141,18 @@ class TableInputs:
 
     def read(self, number: int, first: int, end: int) -> AsyncGenerator[RecordColumns]:
         """Yield the records of a partition; see `read_with_archive`."""
-        return read_with_archive(
-            self.settings, self.recipe.step.table.task_topic, self.former.log, number, (first, end)
-        )
+        return read_with_archive(self.settings, self.table.task_topic, self.former.log, number, (first, end))
 
     def skip_deletions(self, former: FormerPartition, first: int) -> int:
         """Return the first offset at or after another from which the records bring no deleted event back."""
         for span in self._convert_history(former).deletions:
-            may_revive = span.first_offset < 0 or bool(self.recipe.step.table.identity)
+            may_revive = span.first_offset < 0 or bool(self.table.identity)
             if may_revive and span.first_offset < first <= span.mark_offset < former.next_offset:
                 return span.mark_offset + 1
         return first
 
     def _find_lacks(self, histories: Iterable[TableHistory]) -> TableLacks:
-        return find_lacks(self.recipe.step.table, self.schema, histories, self.registry)
+        return find_lacks(self.table, self.schema, histories, self.registry)
 
     def _convert_history(self, former: FormerPartition) -> TableHistory:
         history = replace(former.history, missing_records=0) if self.recipe.forgets_gaps else former.history
@@ -180,7 +184,7 @@ class TableInputs:
 
     def _find_least_offset(self, former: FormerPartition) -> int:
         """Return from where the records of a partition can replace stored rows."""
-        table = self.recipe.step.table
+        table = self.table
         last = self.last_rebuild
         is_whole = not any(self.available_offsets) and not last.keeps_below
         was_changing = "primary key" in self.former.description

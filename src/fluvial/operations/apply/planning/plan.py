@@ -26,7 +26,7 @@ from fluvial.deployment.changes.views.table_changes import TableSeeds
 from fluvial.deployment.upgrade.pipelines import require_converted_tables
 from fluvial.operations.apply.changes import Alterations, ChangePlan, KeptRows, PlanOptions, SeedPlan
 from fluvial.operations.apply.edits.renamed_views import Renames
-from fluvial.operations.apply.histories import ViewHistories
+from fluvial.operations.apply.histories import Continuation, ViewHistories
 from fluvial.operations.apply.loading.snapshots import load_own_snapshot
 from fluvial.operations.apply.planning.descriptions import ChangeDescriber, add_losses
 from fluvial.operations.apply.planning.reasons import Findings
@@ -34,7 +34,8 @@ from fluvial.operations.apply.planning.schemas_and_topics import find_altered_ta
 from fluvial.operations.apply.resize.planning import ResizePlanner
 from fluvial.operations.apply.sources import Damage
 from fluvial.operations.apply.steps.sequence import list_steps
-from fluvial.operations.apply.views.plan import BLOCKED_READERS, ViewPlanner, forget_repaired_losses
+from fluvial.operations.apply.views.gaps import forget_repaired_losses
+from fluvial.operations.apply.views.plan import BLOCKED_READERS, ViewPlanner
 from fluvial.operations.apply.views.removed_alerts import RemovedAlerts
 from fluvial.operations.apply.views.running_views import RunningViews
 from fluvial.operations.apply.views.tables import TablePlanner
@@ -186,7 +187,7 @@ class _ChangePlanner:
                 shared_names = running.continued[name] if running else ()
                 rebuild, change = planner.plan(reasons.get(name, []), damage, own_tables, self._histories, shared_names)
                 rebuilds[name] = replace(rebuild, status=status)
-                if planner.blocks_readers():
+                if planner.comparison.blocks_readers():
                     blocked_views.append(name)
                 effects = (
                     *change.effects,
@@ -268,9 +269,9 @@ class _ChangePlanner:
 
     @cached_property
     def _histories(self) -> ViewHistories:
-        return {name: planner.describe_history() for name, planner in self._views.items()}
+        return {name: planner.comparison.describe_history() for name, planner in self._views.items()}
 
-    def _plan_seeds(self, table: "TablePlanner", continued_topics: Collection[str]) -> TableSeeds | None:
+    def _plan_seeds(self, table: TablePlanner, continued_topics: Collection[str]) -> TableSeeds | None:
         """The views that continue a snapshot need the table's seeds, but get their own."""
         views = self._findings.list_beginning_views(table)
         computed_views = tuple(view for view in views if self._views[view.name].continuation is None)
@@ -279,7 +280,7 @@ class _ChangePlanner:
         seeds = table.plan_seeds(views, [table.step.table.task_topic])
         return seeds and replace(seeds, views=computed_views, keeps_ids=True)
 
-    def _plan_sharing(self, tables: "dict[str, TablePlanner]") -> "RunningViews | None":
+    def _plan_sharing(self, tables: dict[str, TablePlanner]) -> "RunningViews | None":
         """Return how each new view gets the views that it reads, if it can continue any."""
         views = [planner.view for name, planner in self._views.items() if self._findings.is_beginning(name)]
         if all(len(view.parts) == 1 for view in views) or any(one.continuation for one in self._views.values()):
@@ -296,7 +297,7 @@ class _ChangePlanner:
         running.choose(views, intact_topics.difference(self._findings.lost_topics))
         return running
 
-    def _keep_unchanged_states(self, tables: "dict[str, TablePlanner]", damage: Damage) -> None:
+    def _keep_unchanged_states(self, tables: dict[str, TablePlanner], damage: Damage) -> None:
         """Let the unchanged views continue their checkpoints if they would lose anything otherwise. A restore has a snapshot."""
         if self._options.restored or self._options.snapshot_views is not None:
             return
@@ -309,20 +310,20 @@ class _ChangePlanner:
             return
         renames = Renames(
             {name: table.former_names for name, table in tables.items()},
-            {name: planner.former_names for name, planner in self._views.items()},
+            {name: planner.comparison.old_names for name, planner in self._views.items()},
         )
         states = PresentStates(self._deployed, self._findings.checkpoints, self._findings.lost_topics, renames)
         related = add_sharing_views(endangered, {name: self._views[name].view for name in inputs})
         outcomes = {name: self._views[name].plan_present_state(states, damage, inputs[name]) for name in related}
-        candidates = {name: outcome.view for name, outcome in outcomes.items() if not isinstance(outcome, str)}
+        candidates = {name: outcome.view for name, outcome in outcomes.items() if isinstance(outcome, Continuation)}
         for name in {*endangered, *add_sharing_views(candidates.keys() & endangered, candidates)}:
-            self._views[name].keep_present_state(outcomes[name])
+            self._views[name].follow(outcomes[name])
         unchanged = {name for name, outcome in outcomes.items() if outcome}
         stranded = unchanged.intersection(endangered) - candidates.keys()
         if self._settings.storage.url and any(self._has_gap(self._views[name], inputs[name]) for name in stranded):
             self._snapshot_candidates = unchanged
 
-    def _has_gap(self, planner: ViewPlanner, tables: "Sequence[TablePlanner]") -> bool:
+    def _has_gap(self, planner: ViewPlanner, tables: Sequence[TablePlanner]) -> bool:
         """Return whether records that a view needs are lost, or whether the rebuild after such a loss was interrupted."""
         view = planner.view
         derived_topics = set(view.topics.values()) - {table.topic for table in view.tables.values()}
@@ -331,10 +332,10 @@ class _ChangePlanner:
             or any(table.inputs.skipped_records for table in tables)
             or not derived_topics.isdisjoint(self._findings.lost_topics)
             or any(loss.view == view.name for loss in self._findings.sink_gaps.list_losses())
-            or planner.awaits_snapshot
+            or planner.comparison.awaits_snapshot
         )
 
-    def _choose_versions(self, tables: "dict[str, TablePlanner]") -> Catalog:
+    def _choose_versions(self, tables: dict[str, TablePlanner]) -> Catalog:
         """Return the catalog with the plans that new and rebuilt views get."""
         versions = {view.name: view for view in self._catalog.views}
         digests: dict[str, set[str]] = {}

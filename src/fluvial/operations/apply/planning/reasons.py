@@ -71,7 +71,7 @@ class Findings:
         self.views = {
             view.name: ViewPlanner(view, self.sources, options, self.lost_tables.get(view.name)) for view in views
         }
-        self.added_views = {name for name, planner in self.views.items() if planner.is_added}
+        self.added_views = {name for name, planner in self.views.items() if planner.comparison.is_added}
 
     @cached_property
     def checkpoints(self) -> "FormerCheckpoints":
@@ -218,7 +218,7 @@ class Findings:
         named = [name.removeprefix(TABLE_PREFIX) for name in self.options.rebuild if name not in self._named_topics()]
         self.catalog.check_names(",".join(named))
         for name, planner in self.views.items():
-            for reason in planner.find_reasons():
+            for reason in planner.comparison.find_reasons():
                 self._add_reason(name, reason)
 
     def _restart_interrupted_rebuilds(self) -> None:

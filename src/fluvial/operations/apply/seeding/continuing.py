@@ -79,7 +79,7 @@ class ContinuedViews:
 
     def add_table(self, inputs: TableInputs, partitions: Sequence[TablePartition]) -> None:
         """Take the seeds of a table. If events have expired since the snapshot, only the log has all that came before."""
-        table = inputs.recipe.step.table
+        table = inputs.table
         topic = table.task_topic
         if topic not in self._plans:
             return

@@ -7,7 +7,7 @@ from fluvial.base.formats.parsing.timestamps import iso_from_ms
 from fluvial.base.transport.deployment import ReplacedTask
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.provision.alterations import TableChange
-from fluvial.operations.apply.histories import Continuation
+from fluvial.operations.apply.histories import Continuation, Obstacle
 from fluvial.operations.apply.loading.loader import StateLoader
 from fluvial.operations.apply.loading.snapshots import SnapshotViews
 from fluvial.operations.apply.sources import PlanSources
@@ -21,18 +21,18 @@ from fluvial.stream_apps.views.tables.history import TableHistory
 
 
 def plan_continuation(
-    source: "SnapshotViews", name: str, tables: Sequence["TablePlanner"], sources: PlanSources
-) -> Continuation | str:
+    source: SnapshotViews, name: str, tables: Sequence[TablePlanner], sources: PlanSources
+) -> Continuation | Obstacle:
     """Return how a view continues, or why it is computed again."""
     loader = source.loader
     if name not in loader.views:
-        return loader.obstacles[name]
+        return Obstacle(loader.obstacles[name])
     stored_view = loader.views[name]
     is_renamed = name in source.renamed_views
     view = source.renamed_views[name].with_division(stored_view.division) if is_renamed else stored_view
     snapshot = source.snapshot
     if obstacle := next(_find_obstacles(source, view, tables), ""):
-        return obstacle
+        return Obstacle(obstacle)
     expired = [table.find_expired_events() for table in tables]
     gaps = {}
     for table, events in zip(tables, expired, strict=True):
@@ -41,22 +41,22 @@ def plan_continuation(
         expiring = (one for one, advance_ms in advances if advance_ms > 0 or _reads_expiry_marks(table.inputs))
         if any(find_readable_end(table.inputs, one, log) is None for one in expiring):
             if events.horizon_ms > snapshot.summary.taken_ms:
-                return f"the snapshot is older than the horizon of table {events.table_name}"
+                return Obstacle(f"the snapshot is older than the horizon of table {events.table_name}")
             gaps[events.table_name] = (
                 f"any late events and deletions in table {events.table_name} that have come after "
                 f"{iso_from_ms(snapshot.summary.taken_ms)}, and are behind its horizon by now"
             )
     if gaps and not would_lose_results(view, expired, sources.settings.clients.now_ms()):
-        return "its totals of expired events are newer than the snapshot"
+        return Obstacle("its totals of expired events are newer than the snapshot")
     if not stored_view.matches(source.digests[name]) and not would_lose_results(
         view, expired, sources.settings.clients.now_ms()
     ):
-        return "the snapshot is of another version of DuckDB"
+        return Obstacle("the snapshot is of another version of DuckDB")
     rebuild = source.renames.rename_frozen_rows(name, snapshot.deployment.view_rebuild(name))
     return Continuation(view, snapshot.summary.id, rebuild, gaps, former_view=stored_view if is_renamed else None)
 
 
-def list_reused_names(view: PlannedView, tables: Sequence["TablePlanner"]) -> list[str]:
+def list_reused_names(view: PlannedView, tables: Sequence[TablePlanner]) -> list[str]:
     """Return the columns that a view reads, and whose names meant other columns in the stored rows of its tables."""
     return [
         name
@@ -79,7 +79,7 @@ def find_readable_end(inputs: TableInputs, replayed: ListedTable, log: Log) -> i
     """Return up to where the log has the records that a partition has got since the snapshot; None if it lacks some."""
     number = replayed.partition
     next_offset = replayed.component["next_offset"]
-    is_same_log = (replayed.topic, replayed.topic_id) == (inputs.recipe.step.table.task_topic, log.topic_id)
+    is_same_log = (replayed.topic, replayed.topic_id) == (inputs.table.task_topic, log.topic_id)
     if not (is_same_log and _follows_log(inputs)) or next_offset < log.first_offsets[number]:
         return None
     history = TableHistory.from_json(replayed.component["history"])
@@ -96,7 +96,7 @@ def find_readable_end(inputs: TableInputs, replayed: ListedTable, log: Log) -> i
 
 def list_former_tasks(inputs: TableInputs) -> tuple[ReplacedTask, ...]:
     """Return `TableRebuild.former_tasks` for a table that is rebuilt."""
-    if not (inputs.recipe.step.table.division.is_routed and _follows_log(inputs)):
+    if not (inputs.table.division.is_routed and _follows_log(inputs)):
         return ()
     return _list_interrupted_tasks(inputs) or tuple(
         ReplacedTask(one.history.event_base, one.history.router_generation, end_offset)
@@ -118,12 +118,12 @@ def _follows_log(inputs: TableInputs) -> bool:
 def _reads_expiry_marks(inputs: TableInputs) -> bool:
     """Return whether the seeds of a table may have a later horizon than its stored rows."""
     reads_log = inputs.recipe.is_rebuilt and inputs.has_former_log
-    return reads_log and bool(inputs.recipe.step.table.retention_ms) and not inputs.skips_expiry
+    return reads_log and bool(inputs.table.retention_ms) and not inputs.skips_expiry
 
 
-def _compare_horizons(loader: "StateLoader", inputs: TableInputs) -> list[tuple[ListedTable, int]]:
+def _compare_horizons(loader: StateLoader, inputs: TableInputs) -> list[tuple[ListedTable, int]]:
     """Return the loaded partitions of a table, each with the milliseconds by which its stored rows have a later horizon."""
-    loaded = [partition.table for partition in loader.tables[inputs.recipe.step.table.name]]
+    loaded = [partition.table for partition in loader.tables[inputs.table.name]]
     loaded_horizons = [TableHistory.from_json(one.component["history"]).horizon_ms for one in loaded]
     # A table that was dropped has lost its tasks.
     horizons = [one.history.horizon_ms for one in inputs.former.partitions] or [0] * len(loaded)
@@ -132,7 +132,7 @@ def _compare_horizons(loader: "StateLoader", inputs: TableInputs) -> list[tuple[
     return [(one, horizons[one.partition] - loaded_horizons[one.partition]) for one in loaded]
 
 
-def _find_obstacles(source: "SnapshotViews", view: PlannedView, tables: Sequence["TablePlanner"]) -> Iterator[str]:
+def _find_obstacles(source: SnapshotViews, view: PlannedView, tables: Sequence[TablePlanner]) -> Iterator[str]:
     yield from (f"the snapshot has a dropped column under the name {name}" for name in list_reused_names(view, tables))
     for table in tables:
         name = table.step.table.name

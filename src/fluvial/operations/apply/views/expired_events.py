@@ -76,7 +76,7 @@ class ExpiredEvents:
             horizons = {one.number: one.history.horizon_ms for one in inputs.former.partitions}
         self._horizons = {number: horizon_ms for number, horizon_ms in horizons.items() if horizon_ms}
         self._chosen: dict[Node, dict[int, FrozenSource]] = {}
-        self.table_name = inputs.recipe.step.table.name
+        self.table_name = inputs.table.name
         self.horizon_ms = max(self._horizons.values(), default=0)
 
     def list_continued_nodes(self, view: PlannedView) -> list[FirstStatefulNode]:

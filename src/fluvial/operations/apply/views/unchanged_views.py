@@ -12,7 +12,7 @@ from fluvial.deployment.changes.compare import find_state_failures, list_deploye
 from fluvial.deployment.changes.deployed import Deployed
 from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
 from fluvial.operations.apply.edits.renamed_views import Renames
-from fluvial.operations.apply.histories import Continuation
+from fluvial.operations.apply.histories import Continuation, Obstacle
 from fluvial.operations.apply.loading.states import UNFINISHED, StoredStates
 from fluvial.operations.apply.views.continuation import list_reused_names
 from fluvial.operations.apply.views.tables import TablePlanner
@@ -42,7 +42,7 @@ class PresentStates:
         self._lost_topics = lost_topics
         self._checker = FileChecker()
 
-    def find_deployed_version(self, view: PlannedView, tables: Sequence["TablePlanner"]) -> DeployedVersion | None:
+    def find_deployed_version(self, view: PlannedView, tables: Sequence[TablePlanner]) -> DeployedVersion | None:
         """Return None if a view is changed. DuckDB's version does not count."""
         digests = set(map(with_installed_duckdb, list_deployed_digests(view, self._deployed)))
         if not digests:
@@ -54,11 +54,11 @@ class PresentStates:
         is_unchanged = all(map(version.matches, digests)) and not list_reused_names(view, tables)
         return DeployedVersion(version) if is_unchanged else None
 
-    def plan_continuation(self, version: DeployedVersion, tables: Sequence["TablePlanner"]) -> Continuation | str:
-        """Return how the deployed version of a view continues, or why it cannot. That text follows "because"."""
+    def plan_continuation(self, version: DeployedVersion, tables: Sequence[TablePlanner]) -> Continuation | Obstacle:
+        """Return how the deployed version of a view continues, or why it cannot."""
         view = version.view
         if obstacle := next(self._find_obstacles(version.former_view or view, tables), ""):
-            return obstacle
+            return Obstacle(obstacle)
         last = self._deployed.deployment.view_rebuild(view.name)
         if version.former_view is not None:
             last = self._renames.rename_frozen_rows(view.name, last)
@@ -67,7 +67,7 @@ class PresentStates:
         former_tables = {edit.former.name: edit.former for edit in edits if not (is_resumed and edit.new_names)}
         return Continuation(view, PRESENT_STATE, last, {}, former_tables, is_resumed, version.former_view)
 
-    def _find_obstacles(self, view: PlannedView, tables: Sequence["TablePlanner"]) -> Iterator[str]:
+    def _find_obstacles(self, view: PlannedView, tables: Sequence[TablePlanner]) -> Iterator[str]:
         if self._deployed.is_generation_raised:
             yield "worker.generation is raised"
         for topic in view.topics.values():
@@ -89,7 +89,7 @@ class PresentStates:
                 yield from filter(None, map(self._checker.find_problem, list_files(snapshot["components"][view.name])))
 
 
-def _find_table_obstacles(table: "TablePlanner") -> Iterator[str]:
+def _find_table_obstacles(table: TablePlanner) -> Iterator[str]:
     name = table.step.table.name
     inputs = table.inputs
     recipe = inputs.recipe

@@ -160,7 +160,7 @@ def test_key_keeps_the_id_that_its_partition_has_given_it():
 def test_records_have_the_logical_partitions_of_their_rows_and_the_versions_of_their_division(
     logical_partitions, expected
 ):
-    view = plan("SELECT id, weight FROM orders").with_division(Division(1, 8, version_base=1000))
+    view = in_version(plan("SELECT id, weight FROM orders"), 6).with_division(Division(1, 8, version_base=1000))
     update = {ID: [5, 5], SIGN: [-1, 1], "id": [1, 1], "weight": [1.0, 2.0]} | (
         {PARTITION: logical_partitions} if logical_partitions else {}
     )
