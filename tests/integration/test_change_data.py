@@ -1,10 +1,10 @@
 """Changes from Debezium and feeds through copier, worker, sink and Cassandra."""
 
 import json
-import runpy
 
 import pytest
 
+from fluvial import Declaration
 from support.change_data import SHOP_SQL, SOURCE, change_event, count_rows, read_postgresql_results, read_recording
 from support.external_tables import UNAVAILABLE
 from support.markdown import DOCS, Section, list_blocks
@@ -35,8 +35,7 @@ def test_views_over_a_recording_in_several_partitions_equal_postgresql(cluster_s
                 assert count_rows(views.read(view).to_pylist()) == count_rows(result[view])
         views.commands.run("audit", "--recompute")
 
-        (tmp_path / "inferred.py").write_text(views.commands.run("infer", source.name).out)
-        [table] = runpy.run_path(str(tmp_path / "inferred.py"))["DECLARATION"].tables
+        [table] = Declaration.from_sql(views.commands.run("infer", source.name).out).tables
         assert (table.primary_key, table.source.format) == (("id",), "debezium")
 
 

@@ -16,7 +16,7 @@ from fluvial.producers.files.conflicts import MergedSeriesError
 from fluvial.producers.files.derived_columns import VALUE as CELL
 from fluvial.producers.files.derived_columns import DerivedFile
 from fluvial.producers.files.events import build_events
-from fluvial.producers.files.formats import FileOptions, open_sources
+from fluvial.producers.files.formats import FileOptions, open_records, open_sources
 from fluvial.producers.files.import_plan import EVENT_TIME, METRIC, SENSOR_ID, UNIT, VALUE, ImportPlan, ImportRequest
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.source_files import Chunk, ImportFileError, MeltedColumn, SourceFile, list_names
@@ -28,6 +28,7 @@ from fluvial.producers.inference.labels import choose_record_key, choose_series,
 
 # With these limits, a suggestion for a large import takes seconds.
 MAX_FILES, MAX_CHUNKS = 20, 2
+_LIST_OF_READINGS = re.compile("(?i)value|reading|data|measure|sample|point|record|series")
 
 MakePlan = Callable[[ImportRequest, Sequence[SourceFile]], ImportPlan]
 
@@ -60,7 +61,7 @@ def suggest_readings(
         return ""
     files = files[:: -(-len(files) // MAX_FILES)]
     unclear: list[str] = []
-    for shape in (*reshaping_options(files[0], options), options):
+    for shape in _list_shapes(files[0], options):
         sources = [_Beginning(source, ()) for source in open_sources(files, shape)]
         content = describe_content(sources, request)
         unclear += content.notes
@@ -78,6 +79,19 @@ def suggest_readings(
             "check this suggestion:", "", shlex.join([*command, *arguments, "--dry-run"]), *filter(None, notes)
         )
     return _format_lines(*dict.fromkeys(unclear))
+
+
+def _list_shapes(file: InputFile, options: FileOptions) -> list[FileOptions]:
+    """Return the ways to divide a file into rows, the likeliest first.
+
+    If a file has several records, they are more likely the readings than a list in them, such as the gateways that received
+    a message, unless that list is named after readings.
+    """
+    shapes = reshaping_options(file, options)
+    if not any(shape.explode for shape in shapes) or len(list(islice(open_records(file, options).records(), 2))) < 2:
+        return [*shapes, options]
+    named = [shape for shape in shapes if _LIST_OF_READINGS.search(shape.explode[-1])]
+    return [*named, options, *(shape for shape in shapes if shape not in named)]
 
 
 def _map_columns(content: FileContent, sources: Sequence[SourceFile], shape: FileOptions) -> ImportRequest | None:

@@ -20,6 +20,7 @@ ITEMS = [{"time": T0, "temp": 1.5}, {"time": T1, "temp": 2.0}]
         [{"device": "g", "battery": 3, "values": ITEMS}],
         [{"count": 1, "data": {"devices": [{"device": "g", "values": ITEMS}]}}],
         [{"device": "g", "elevation": 112, "hourly": {"time": [T0, T1], "temp": [1.5, 2]}}],
+        [{"device": "g", **item, "gateways": [{"time": T0, "rssi": -90}]} for item in ITEMS],
         [{"channel": {"id": "g", "name": "house"}, "feeds": ITEMS}],
         [{"features": [{"type": "Feature", "properties": {"stationId": "g", **item}} for item in ITEMS]}],
         [{"device": "g", "time": [T0, T1], "temp": [1.5, 2]}],
