@@ -56,7 +56,7 @@ def test_running_workers_follow_resizes_and_interruptions(cluster_settings: Sett
         kill_apply(views, "resize.after-seals")
         publish(views, rng)
         set_parallelism(views, 1)
-        assert "continue with the former tasks" in views.commands.run("apply").out
+        assert "continue with the previous tasks" in views.commands.run("apply").out
         until(lambda: not views.differences(), 120)
         assert not read_deployment(views.settings).division.is_routed
 

@@ -9,7 +9,7 @@ import pytest
 
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.changes.deployed import delete_checkpoints
-from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
 from fluvial.stream_apps.views.runtime.view_operator import split_runners
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
@@ -46,7 +46,7 @@ def declare_reader(before, sales):
 
 def count_copies(views):
     """Return how many different states of one plan the checkpoint of a partition has at most."""
-    checkpoints = FormerCheckpoints(views.settings, read_deployment(views.settings))
+    checkpoints = DeployedCheckpoints(views.settings, read_deployment(views.settings))
     positions = defaultdict(set)
     for view in read_deployed_catalog(views.settings, views.catalog).views:
         for topic in view.topics.values():

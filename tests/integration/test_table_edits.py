@@ -310,5 +310,5 @@ def test_another_default_keeps_the_copy_and_a_new_copy_asks_about_it(cluster_set
 
             editor.replace("net INT", "price INT")
             editor.replace("WITH (", "WITH (renamed_from = {'price': 'net'}, ")
-            assert "the former default of vat in up to 1 stored row," in editor.run("apply", "--yes").out
+            assert "the previous default of vat in up to 1 stored row," in editor.run("apply", "--yes").out
             assert [row["price"] for row in editor.read("t")] == [100, 200, 300]

@@ -54,7 +54,7 @@ CASES = {
     "handed-over undo": Interruption("delete_events undo", "record declarations", "is not finished"),
     "resize": Interruption("resize_up", "move the state", "its next step is to switch tasks"),
     "former edit": Interruption("edit_view:join", "record alterations", "its rebuild has begun", no_records),
-    "former sealed resize": Interruption("resize_up", "resize.after-seals", "with the former tasks", no_records),
+    "former sealed resize": Interruption("resize_up", "resize.after-seals", "with the previous tasks", no_records),
     "former committed resize": Interruption("resize_up", "move the state", "with the moved state", resize_decisions),
     "former pending restore": Interruption(TOTAL_LOSS, "reset retentions", "storage restore /", pending_restore),
     "former half restore": Interruption(

@@ -9,7 +9,7 @@ from fluvial.cli import change
 from fluvial.deployment.journal import Journal
 from fluvial.errors import MoveError
 from fluvial.operations.apply.moving.mover import StateMover
-from fluvial.operations.apply.resize.replaced_tasks import FormerTasks
+from fluvial.operations.apply.resize.replaced_tasks import ReplacedTasks
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.testing.kafka import PartitionLog
 from fluvial.testing.simulation import WORKERS_GROUP
@@ -85,7 +85,7 @@ def test_workers_of_other_tables_also_wait_after_added_partitions():
 @pytest.mark.trial
 def test_planted_bugs_are_detected(monkeypatch):
     """The last epoch has later orders than customers, and active alerts don't move. Neither shows in the final tables."""
-    top_up = FormerTasks._top_up
+    top_up = ReplacedTasks._top_up
     hand_over = ViewAlerts.hand_over
 
     def top_up_unevenly(tasks, settler, table, end_ms):
@@ -95,7 +95,7 @@ def test_planted_bugs_are_detected(monkeypatch):
         alerts._active = type(alerts._active)()
         hand_over(alerts, *arguments)
 
-    monkeypatch.setattr(FormerTasks, "_top_up", top_up_unevenly)
+    monkeypatch.setattr(ReplacedTasks, "_top_up", top_up_unevenly)
     monkeypatch.setattr(ViewAlerts, "hand_over", hand_over_only_rows)
     deployment = CalmResizes(["resize"])
     deployment.records_per_seal = 100

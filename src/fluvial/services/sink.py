@@ -24,7 +24,7 @@ from fluvial.base.transport.passed_ranges import PassedRanges
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.base.transport.sink_gaps import record_sink_gap
-from fluvial.deployment.changes.former_rows import select_versions, skipping_former_rows
+from fluvial.deployment.changes.replaced_rows import select_versions, skipping_replaced_rows
 from fluvial.deployment.changes.services import left_out, require_runnable
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.deployment.stores.losses import StoreCheck
@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 
 # The wait of a fetch. Epochs have already collected the rows of views, so a longer one would mostly delay them.
-VIEW_WAIT_MS = 80
+VIEW_WAIT_MS = 50
 
 
 async def run_sink(
@@ -248,7 +248,7 @@ def _describe_result_topic(
         result.result_topic,
         declared_target(result),
         Decoder(schema, registry),
-        skipping_former_rows(write_dead_letters, schema, deployment.row_generation(result.name), registry),
+        skipping_replaced_rows(write_dead_letters, schema, deployment.row_generation(result.name), registry),
         select_rows=select_rows,
         generation=generation,
     )

@@ -41,7 +41,7 @@ from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_c
 from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.plans import TopicPlan
-from fluvial.stream_apps.views.deployment.former_views import add_former_encoders, add_former_views
+from fluvial.stream_apps.views.deployment.replaced_views import add_replaced_encoders, add_replaced_views
 from fluvial.stream_apps.views.deployment.shuffle_starts import settle_shuffle_starts
 from fluvial.stream_apps.views.routing.extension import Routers
 from fluvial.stream_apps.views.routing.lag import TaskLag
@@ -180,8 +180,8 @@ def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> t
     checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
     partitions = partition_counts(settings.kafka, {*plans, checkpoints})
     factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
-    factory = add_former_views(factory, running)
-    return factory, add_former_encoders(topic_encoders(plans, catalog, registry), worker.path.writers, factory)
+    factory = add_replaced_views(factory, running)
+    return factory, add_replaced_encoders(topic_encoders(plans, catalog, registry), worker.path.writers, factory)
 
 
 def build_factory(

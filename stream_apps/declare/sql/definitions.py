@@ -248,7 +248,7 @@ class View:
         column_names: of a saved query, the names of its first columns.
         written: the user's text, if planning has replaced ``select`` by plain SQL.
         macros: the macros that planning has expanded in it.
-        former_text: ``select`` and ``location`` for the planner's versions before 6, if these choose another order of rows.
+        former_text: ``select`` and ``location`` as earlier releases expanded them, if these chose another order of rows.
         key: the columns by which its table is partitioned; None derives them.
         location: where ``select`` begins.
         time: the column by which its rows are ordered and expire; None derives it.
@@ -289,7 +289,7 @@ class View:
 
     @property
     def former(self) -> "View":
-        """Itself with the ``select`` that the planner's versions before 6 compute."""
+        """The view with its ``former_text``. Its outline follows from that, so that its table stays the same."""
         if self.former_text is None:
             return self
         select, location = self.former_text

@@ -199,7 +199,7 @@ class Scan(Node):
 
     Attributes:
         expires_by: the time of a changing table with a retention. The ids of its rows cover that time: a key that the table
-            has forgotten can come back, while nodes and frozen rows still have its former row.
+            has forgotten can come back, while nodes and frozen rows still have its previous row.
     """
 
     table: str

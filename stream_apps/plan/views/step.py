@@ -127,8 +127,8 @@ class ViewStep(Step):
 
     operator = "fluvial.stream_apps.views.runtime.view_operator:ViewOperator"
     graph = _GRAPH
-    #: Whether it is the version that runs while the view is rebuilt.
-    is_former = False
+    #: Whether it is the replaced version of the view, which runs until the new one has caught up.
+    is_replaced = False
     needs_ticks = False
     can_be_isolated = True
     view: PlannedView

@@ -90,7 +90,7 @@ class PendingRead:
     """A read whose end offsets are fixed. Its reader must do nothing else before ``finish``, which applies the log.
 
     Attributes:
-        may_have_horizon: whether the declaration, the deployment or a checkpoint shows a present or former retention.
+        may_have_horizon: whether the declaration, the deployment or a checkpoint shows a present or previous retention.
         unstored_records: about so many are not in a checkpoint, and need to be applied.
     """
 

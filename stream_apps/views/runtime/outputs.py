@@ -37,8 +37,8 @@ _ALERT_STATES = (FIRING, "resolved", SUPPRESSED)
 
 
 @dataclass(frozen=True, slots=True)
-class _FormerChanges(ResultChanges):
-    """Changes in the former schema of their topic; see `add_former_encoders`."""
+class _ReplacedChanges(ResultChanges):
+    """The changes of a view that is being replaced, which keep the schema of that version; see `add_replaced_encoders`."""
 
     changes: ViewChanges
     step_name: str
@@ -106,7 +106,7 @@ class ViewOutputs:
         changes = ViewChanges(
             self._view, rows, self._row_generation, context.partition, offset, time_ms, self._usage, self._version_base
         )
-        output.changes.append(_FormerChanges(changes, self._step.name) if self._step.is_former else changes)
+        output.changes.append(_ReplacedChanges(changes, self._step.name) if self._step.is_replaced else changes)
 
     def add_messages(self, output: StageOutput, runner: ViewRunner, outcome: RunnerOutput) -> None:
         """Add the shuffled records of one of its runners."""

@@ -1,13 +1,13 @@
-"""Lets an edited view take over from its former version, so that only the rows which differ are published.
+"""Lets an edited view take over from the version that it replaces, so that only the rows which differ are published.
 
     offset in the log        before the mark               after the mark
-    former version           publishes its changes         publishes nothing
+    replaced version         publishes its changes         publishes nothing
     new version              holds them in its state       publishes its changes
 
 `fluvial apply` writes the mark once the new version has caught up. It then compares the held rows with the published ones, and
-publishes the differences. Their version is above all of the former view, and below all that follow the mark.
+publishes the differences. Their version is above all of the replaced view, and below all that follow the mark.
 
-The former version must end at an offset, and not at a revision. A row that is equal in both is not written again, so nothing
+The replaced version must end at an offset, and not at a revision. A row that is equal in both is not written again, so nothing
 would protect it from a worker that has lost its partition, and has read further than its successor.
 """
 
@@ -46,8 +46,8 @@ class Switchover:
         has_last_node = view.nodes[-1].traits.place == step.place
         self._workspace = workspace
         self._generation = context.generation
-        self._is_former = has_last_node and step.is_former
-        self._is_new = has_last_node and not step.is_former and context.deployment.view_rebuild(view.name).holds_rows
+        self._is_replaced = has_last_node and step.is_replaced
+        self._is_new = has_last_node and not step.is_replaced and context.deployment.view_rebuild(view.name).holds_rows
         self._marked_generation = -1
         self._has_partitions = False
         self._held: OutputBuffer | None = None
@@ -58,13 +58,13 @@ class Switchover:
         return self._is_present_edit(self._marked_generation)
 
     def _is_present_edit(self, generation: int) -> bool:
-        if self._is_former:
+        if self._is_replaced:
             return generation > self._generation
         return self._is_new and generation == self._generation
 
     def admit(self, changes: pa.Table) -> bool:
         """Return whether some changes of the last node are to be published now. If not, a new version holds them."""
-        if self._is_former:
+        if self._is_replaced:
             return not self.is_done
         if not self._is_new or self.is_done:
             return True

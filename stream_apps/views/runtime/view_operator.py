@@ -1,4 +1,4 @@
-"""What a stage has of a view: its output, its counts and its checkpoint. The `ViewGraph` does the computing."""
+"""One view as an operator of a stage: its output, its counts and its checkpoint. The `ViewGraph` does the computing."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -65,13 +65,14 @@ class StoredCounts(NamedTuple):
 
 
 class ViewOperator(Operator):
-    """One view in one partition. Its checkpoint has all that it depends on, so it can always continue alone.
+    """One view in one partition. Its checkpoint has all that it depends on, so it can always continue without other views.
 
     Attributes:
-        table: that of the `TableOperator` if it `shares` that, or else a copy. None in a shuffle topic.
-        runners: those of the views that it reads, each after its inputs, and then its own. Other views may have them too.
-        paid_runners: those that count in its metrics. Each counts for one view.
-        counts: its records by their outcomes.
+        table: the stored rows that it reads. They are those of the `TableOperator` while it `shares` these, and otherwise a
+            private copy. It is None in a shuffle topic.
+        runners: the runners of the views that it reads, each after its inputs, and then its own. Other views may share them.
+        paid_runners: the runners whose costs count in its metrics. Each runner counts for only one view.
+        counts: the number of its records for each outcome, for the ledger.
     """
 
     runner_class = ViewRunner
@@ -79,16 +80,16 @@ class ViewOperator(Operator):
 
     @classmethod
     def from_step(cls, step: ViewStep, context: OperatorContext) -> Self:
-        return cls(step, _with_former_generations(context) if step.is_former else context)
+        return cls(step, _with_replaced_generations(context) if step.is_replaced else context)
 
     def __init__(self, step: ViewStep, context: OperatorContext) -> None:
         predecessor = context.predecessor
-        context = replace(context, predecessor=None)  # or all former operators would stay in memory
+        context = replace(context, predecessor=None)  # or the operators of all revisions would stay in memory
         view = self.view = step.view
         settings = context.settings
         self.name = step.name
         self.fingerprint = Fingerprint(view.digest)
-        self.lag_metric = None if step.is_former else metrics.VIEW_LAG
+        self.lag_metric = None if step.is_replaced else metrics.VIEW_LAG
         self.workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
         self._step = step
         self._context = context
@@ -124,10 +125,10 @@ class ViewOperator(Operator):
         As after any restore, no two views have the same runner until the graph joins them.
         """
         context = self._context
-        former = predecessor._context
-        has_same_state = predecessor.view.digest == self.view.digest and former.generation == context.generation
-        has_same_table = [step.table for step in former.plan.tables] == [step.table for step in context.plan.tables]
-        has_same_partitions = former.partitions == context.partitions
+        previous = predecessor._context
+        has_same_state = predecessor.view.digest == self.view.digest and previous.generation == context.generation
+        has_same_table = [step.table for step in previous.plan.tables] == [step.table for step in context.plan.tables]
+        has_same_partitions = previous.partitions == context.partitions
         if self.runner_class is not ViewRunner or not (has_same_state and has_same_table and has_same_partitions):
             return {}
         parts = {part.name: part for part in self.view.parts}
@@ -167,7 +168,7 @@ class ViewOperator(Operator):
         self._update_progress()
 
     def continue_after(self, settled: Sequence["ViewOperator"]) -> None:
-        """Continue the epochs that the view has finished in all partitions of a former log; see `restart_stage`."""
+        """Continue the epochs that the view has finished in all partitions of a replaced log; see `restart_stage`."""
         for number, runner in enumerate(self.runners):
             runner.continue_after([view.runners[number] for view in settled])
         self._update_progress()
@@ -204,7 +205,7 @@ class ViewOperator(Operator):
             source.rescued_states = {}
 
     def separate(self) -> None:
-        """Continue with copies of all that other views may have too."""
+        """Continue with private copies of the table and the runners, which other views may share."""
         if self.table is not None:
             self.table = self.table.fork()
             self.shares = None
@@ -331,7 +332,7 @@ class ViewOperator(Operator):
 
     def ledger(self) -> dict[str, int] | None:
         """Return the outcomes. ``holds_rows`` is 1 while it has dirty rows or pending alerts."""
-        if self._step.is_former:
+        if self._step.is_replaced:
             return None
         counts = {outcome: self.counts[outcome] for outcome in _OUTCOMES}
         if oversized := sum(runner.dataflow.count_oversized() for runner in self.runners):
@@ -344,7 +345,7 @@ class ViewOperator(Operator):
 
     def gauges(self) -> Mapping[metrics.MetricSpec, float]:
         """Return the size of its stored rows."""
-        return {} if self._step.is_former else {metrics.VIEW_BYTES: self._measure_stores()}
+        return {} if self._step.is_replaced else {metrics.VIEW_BYTES: self._measure_stores()}
 
     def _measure_stores(self) -> int:
         by_node = (stores for runner in self.paid_runners for stores in runner.dataflow.list_stores().values())
@@ -422,9 +423,11 @@ def split_runners(view: PlannedView, topic: str, generation: int, arrays: Arrays
     return {name: {**defaults, **state} for name, state in (*states.items(), (own.name, arrays))}
 
 
-def _with_former_generations(context: OperatorContext) -> OperatorContext:
-    """The marks of a former version must have the former generations. Costs only describe the new version."""
+def _with_replaced_generations(context: OperatorContext) -> OperatorContext:
+    """Return the context for the replaced version of a view. It keeps its generations, and its costs are not reported."""
     rebuilds = context.deployment.rebuilds
-    former = {name.removeprefix(FORMER_PREFIX): one for name, one in rebuilds.items() if name.startswith(FORMER_PREFIX)}
-    deployment = replace(context.deployment, rebuilds={**rebuilds, **former})
+    replaced = {
+        name.removeprefix(FORMER_PREFIX): one for name, one in rebuilds.items() if name.startswith(FORMER_PREFIX)
+    }
+    deployment = replace(context.deployment, rebuilds={**rebuilds, **replaced})
     return replace(context, deployment=deployment, usage=PartitionUsage())

@@ -20,7 +20,7 @@ from fluvial.cli.console import progress
 from fluvial.cli.settings import settings_for
 from fluvial.deployment.stores import watch
 from fluvial.errors import FluvialError
-from fluvial.operations.apply.resize.replaced_tasks import FormerTasks
+from fluvial.operations.apply.resize.replaced_tasks import ReplacedTasks
 from fluvial.stream_apps.plan.applied_loading import load_proposed_catalog
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.scheduling import expiry_pacing
@@ -84,7 +84,7 @@ class Resizes(SqlDeployment):
         self.occurrences = Counter[str]()
 
     def run(self) -> None:
-        seal = FormerTasks.seal
+        seal = ReplacedTasks.seal
 
         async def seal_amid_traffic(*arguments: Any) -> None:
             burst = self._send_burst(self.records_per_seal, self.kafka.conditions.latency[1] / 4)
@@ -94,7 +94,7 @@ class Resizes(SqlDeployment):
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(watch, "CHECK_SECONDS", 120.0)  # no store is lost here, and these checks are expensive
-            patch.setattr(FormerTasks, "seal", seal_amid_traffic)
+            patch.setattr(ReplacedTasks, "seal", seal_amid_traffic)
             patch.setattr(expiry_pacing, "IMPORT_PAUSE_MS", 0)
             for name in ("echo", "secho"):
                 patch.setattr(typer, name, lambda line="", **_: self.trace.note(f"> {line}"))

@@ -73,8 +73,8 @@ class Deployed:
         for place, manifest in self.manifests.items():
             for component in manifest.values["components"].values():
                 state = _describe_component(place, component)
-                is_former = component["owner"].startswith(FORMER_PREFIX)
-                if not is_former and state.raised_by == self.deployment.raised_by(component["owner"]):
+                is_replaced = component["owner"].startswith(FORMER_PREFIX)
+                if not is_replaced and state.raised_by == self.deployment.raised_by(component["owner"]):
                     states.setdefault(component["owner"], []).append(state)
         return states
 

@@ -82,7 +82,7 @@ def _plan_view(view: PlannedView, deployed: Deployed) -> Rebuild:
     generation = deployed.deployment.worker_generation
     if has_state(view, deployed):
         raise ChangeError(
-            f"a worker cannot raise the generation of view {view.name} to {generation}: its former rows would stay",
+            f"a worker cannot raise the generation of view {view.name} to {generation}: its previous rows would stay",
             hint=f"with worker.generation={generation}, {APPLY_HINT}",
         )
     require_whole_logs(view, deployed)

@@ -14,12 +14,12 @@ class ViewHistory:
     """The results that a view has had so far.
 
     Attributes:
-        table: what becomes of its table, as its frozen rows experience it. None if the view is new.
+        table: what becomes of its table, as its frozen rows experience it. It is None if the view is new.
         is_readable: whether the table has all rows of the view, so that other views can begin with them.
-        frozen_rows: those that its last rebuild did not compute. They may be missing, or follow from an earlier query.
-        scanned_names: the views from whose rows all its own follow.
+        frozen_rows: the rows that its last rebuild did not compute. They may be missing, or follow from an earlier query.
+        scanned_names: the views from whose rows all of its own rows follow.
         null_columns: the new columns in which its frozen rows have null.
-        dropped_before_ms: the rows with an earlier time have left its table under a former retention; 0 if none have.
+        dropped_before_ms: the rows with an earlier time have left its table under a retention; 0 if none have.
     """
 
     table: TableChange | None = None
@@ -39,30 +39,30 @@ ViewHistories = Mapping[str, ViewHistory]
 
 @dataclass(frozen=True, slots=True)
 class Continuation:
-    """How one view continues.
+    """How a rebuilt view continues a stored state, instead of computing its rows.
 
     Attributes:
-        view: it has the plan of the snapshot.
-        snapshot_id: `PRESENT_STATE` if it continues its checkpoints; see `unchanged_views`.
-        rebuild: its last one before the snapshot, which says what its state lacks.
+        view: the view with the plan that has written that state.
+        snapshot_id: the snapshot with the state, or `PRESENT_STATE` for the checkpoints of the workers.
+        rebuild: its last rebuild before that state, which says what the state lacks.
         gaps: what it may miss of each table whose records since the snapshot are gone, if events have expired since.
-        former_tables: the declarations with which workers have read those of its tables that are converted now, by name.
+        deployed_tables: the declarations with which workers have read the tables that are converted now, by name.
         is_resumed: whether it continues the seeds of an interrupted run instead.
-        former_view: its plan with the names that the columns have in that state, if some are renamed now.
+        deployed_view: its plan with the names that the columns have in that state, if some are renamed now.
     """
 
     view: PlannedView
     snapshot_id: str
     rebuild: ViewRebuild
     gaps: Mapping[str, str]
-    former_tables: Mapping[str, SqlTable] = field(default_factory=dict)
+    deployed_tables: Mapping[str, SqlTable] = field(default_factory=dict)
     is_resumed: bool = False
-    former_view: PlannedView | None = None
+    deployed_view: PlannedView | None = None
 
     @property
     def stored_view(self) -> PlannedView:
         """The plan with which its state is loaded."""
-        return self.former_view or self.view
+        return self.deployed_view or self.view
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """The part of `fluvial apply` that replaces the copy of an external topic, or continues it with another declaration.
 
-From `suspend` to `release`, the position says that the copy is being replaced, and is otherwise that of the former copy. So
+From `suspend` to `release`, the position says that the copy is being replaced, and is otherwise that of the previous copy. So
 copiers stand by, and after an interruption the next plan begins the new copy again.
 """
 
@@ -104,7 +104,7 @@ class Recopying:
         asyncio.run(_update_position(self._settings, self._topic.name, begin))
 
     def delete(self) -> None:
-        """Delete the former copy. Its dead letters go too: a redrive would count their records twice."""
+        """Delete the previous copy. Its dead letters go too: a redrive would count their records twice."""
         name = self._topic.name
         with open_registry(self._settings.registry) as registry:
             replace_schema(registry, f"{name}-value", self._catalog.schema_of(name))
@@ -126,13 +126,13 @@ class Recopying:
         declared = CopyDeclaration.of(self._topic, self._catalog.schema_of(name))
         topic_id = self._admin.topic_shapes([name])[name].id
 
-        def finish(former: CopyPosition) -> CopyPosition:
-            if not former.history.is_being_replaced:
+        def finish(old: CopyPosition) -> CopyPosition:
+            if not old.history.is_being_replaced:
                 raise ChangeError(
                     f"another process has written to the new copy {name}",
                     hint=f"stop copiers of an earlier version; then run `fluvial apply --rebuild {name}`",
                 )
-            history = former.history.retiring_all_but(declared).restarted(declared, self._first_offsets)
+            history = old.history.retiring_all_but(declared).restarted(declared, self._first_offsets)
             return CopyPosition(
                 self._source, self._planned.source.topic_id, topic_id, self._offsets, history, encodings=self._encodings
             )

@@ -41,7 +41,7 @@ class RestoreDialog(Dialog):
 
 @dataclass(frozen=True)
 class RestoreRegistry(Step[Dialog]):
-    """Gives the schemas their former ids."""
+    """Gives the schemas their previous ids."""
 
     registry: LostRegistry
 

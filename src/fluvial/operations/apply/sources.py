@@ -13,7 +13,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 @dataclass(frozen=True, slots=True)
 class PlanSources:
-    """What a plan reads."""
+    """The declarations, the deployed state, and the clients with which a plan reads more of it."""
 
     settings: Settings
     catalog: Catalog
@@ -24,7 +24,15 @@ class PlanSources:
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """The topics with lost records or more partitions, the generations of lost rows, and the new and repaired copies."""
+    """What has happened to the topics and tables of a deployment, apart from any edit of tables and views.
+
+    Attributes:
+        emptied: the topics that have lost records.
+        widened: the topics that have got more partitions.
+        generations: for each view that has lost rows or records, the generation of these.
+        new_copies: the external topics that are copied again, by the name of the copy.
+        repaired_copies: the copies whose gaps the user declares repaired.
+    """
 
     emptied: Collection[str]
     widened: Collection[str]

@@ -160,7 +160,7 @@ class _EditComparison:
     def _read_published(self, edit: ViewEdit) -> PublishedRows:
         self._report(ProgressUpdate(edit.view.name, "reading its present rows"))
         published = PublishedRows(
-            self._settings, edit.former, self._resources.enter_context(open_merge(self._settings))
+            self._settings, edit.deployed, self._resources.enter_context(open_merge(self._settings))
         )
         published.read_all(self._stored)
         return published

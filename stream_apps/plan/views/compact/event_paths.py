@@ -187,20 +187,20 @@ def _follow_statement(values: EventValues, node: Node) -> Replan:
 
 
 def _replan_statement(node: Node, computed: Mapping[str, str], rows: Node) -> Node:
-    former = node.inputs[0]
+    old = node.inputs[0]
     rows = add_columns(rows, computed)
-    partitioning = former.traits.partitioning
-    if len(node.inputs) == 2 and former.traits.place == SHUFFLE and set(partitioning or ()) <= set(rows.columns):
+    partitioning = old.traits.partitioning
+    if len(node.inputs) == 2 and old.traits.place == SHUFFLE and set(partitioning or ()) <= set(rows.columns):
         rows = exchange(rows, partitioning or ())
-    if len(node.inputs) == 2 and (rows.traits.place, rows.traits.partitioning) != (former.traits.place, partitioning):
+    if len(node.inputs) == 2 and (rows.traits.place, rows.traits.partitioning) != (old.traits.place, partitioning):
         raise NotCompactError
-    results = [column for column in node.columns if column not in former.columns]
+    results = [column for column in node.columns if column not in old.columns]
     traits = replace(rows.traits, is_unique=False)
     node = replace(node, inputs=(rows, *node.inputs[1:]), columns=(*rows.columns, *results), traits=traits)
     if isinstance(node, Map | ClockFilter):
         return node
     assert isinstance(node, Recompute)
-    own = {column: text for column, text in node.select.items() if column not in former.columns}
+    own = {column: text for column, text in node.select.items() if column not in old.columns}
     return replace(node, select={column: column for column in rows.columns} | own)
 
 

@@ -119,9 +119,9 @@ class _Branch(NamedTuple):
         return _COLUMN.sub(lambda column: self.meanings.get(column[0], column[0]), text)
 
 
-def describe_contents(stateful: FirstStatefulNode, former_names: Mapping[str, str] = {}) -> FrozenContents | None:
+def describe_contents(stateful: FirstStatefulNode, old_names: Mapping[str, str] = {}) -> FrozenContents | None:
     """Return None for a node whose state only an equal node can use. The table's columns may have had other names."""
-    return _describe_contents(stateful, tuple(former_names.items()))
+    return _describe_contents(stateful, tuple(old_names.items()))
 
 
 def stores_events(stateful: FirstStatefulNode) -> bool:
@@ -144,9 +144,9 @@ def list_stored_columns(stateful: FirstStatefulNode) -> list[str]:
     return [column for column in node.select if _COLUMN.fullmatch(column)]
 
 
-def explain_inputs(stateful: FirstStatefulNode, former_names: Mapping[str, str]) -> Mapping[str, str]:
+def explain_inputs(stateful: FirstStatefulNode, old_names: Mapping[str, str]) -> Mapping[str, str]:
     """Return the meaning of each column from which a node computes its rows."""
-    branches = _trace_inputs(stateful.part, stateful.node, former_names)
+    branches = _trace_inputs(stateful.part, stateful.node, old_names)
     columns = stateful.node.inputs[0].columns
     if isinstance(stateful.node, Fold):
         columns = (*stateful.node.groups, *stateful.node.arguments)
@@ -161,8 +161,8 @@ def _describe_contents(stateful: FirstStatefulNode, renames: tuple[tuple[str, st
         cutoffs = Frontiers(stateful.plan, {stateful.scan.table: _ANY_HORIZON_MS}, 0).cutoffs
         if cutoffs.get(node, NodeCutoffs(())).output is None:  # without a bucket, its input is replaced by summaries
             return None
-    former_names = dict(renames)
-    branches = _trace_inputs(part, node, former_names)
+    old_names = dict(renames)
+    branches = _trace_inputs(part, node, old_names)
     columns = list_stored_columns(stateful)
     if stores_events(stateful):
         [branch] = branches
@@ -183,7 +183,7 @@ def _describe_contents(stateful: FirstStatefulNode, renames: tuple[tuple[str, st
     if any(map(_COLUMN.search, [*selections, *(value.meaning for value in values)])):
         return None
     scans = [one for one in list_nodes(node) if isinstance(one, Scan)]
-    fields = {former_names.get(name, name): (scan, column) for scan in scans for column, name in scan.fields.items()}
+    fields = {old_names.get(name, name): (scan, column) for scan in scans for column, name in scan.fields.items()}
     return FrozenContents(
         stores_events(stateful),
         _BRANCH.join(selections),
@@ -205,19 +205,19 @@ def print_field(name: str) -> str:
     return f"{FIELD}{quote_text(name)})"
 
 
-def _trace_inputs(part: PlannedView, node: Recompute, former_names: Mapping[str, str]) -> list[_Branch]:
+def _trace_inputs(part: PlannedView, node: Recompute, old_names: Mapping[str, str]) -> list[_Branch]:
     if not isinstance(node, Fold):
-        return _trace(part, node.inputs[0], former_names)
-    [branch] = _trace(part, node.mapping or node.inputs[0], former_names)
+        return _trace(part, node.inputs[0], old_names)
+    [branch] = _trace(part, node.mapping or node.inputs[0], old_names)
     time = part.tables[node.traits.place].time or ""
-    bucket = _print_bucket(node.width_us, print_field(former_names.get(time, time)))
+    bucket = _print_bucket(node.width_us, print_field(old_names.get(time, time)))
     return [_Branch(branch.clauses, {**branch.meanings, node.bucket: bucket})]
 
 
-def _trace(part: PlannedView, node: Node, former_names: Mapping[str, str]) -> list[_Branch]:
+def _trace(part: PlannedView, node: Node, old_names: Mapping[str, str]) -> list[_Branch]:
     if isinstance(node, Scan):
-        return [_Branch((), {column: print_field(former_names.get(one, one)) for column, one in node.fields.items()})]
-    branches = [branch for source in node.inputs for branch in _trace(part, source, former_names)]
+        return [_Branch((), {column: print_field(old_names.get(one, one)) for column, one in node.fields.items()})]
+    branches = [branch for source in node.inputs for branch in _trace(part, source, old_names)]
     return [_follow_map(part, node, branch) for branch in branches] if isinstance(node, Map) else branches
 
 

@@ -44,11 +44,11 @@ class FirstStatefulNode:
     @cached_property
     def digest(self) -> str:
         """Equal for nodes that can continue each other's states, in any view and with any version of planner or DuckDB."""
-        return self.compute_former_digest({})
+        return self.compute_digest_with_old_names({})
 
-    def compute_former_digest(self, former_names: Mapping[str, str]) -> str:
+    def compute_digest_with_old_names(self, old_names: Mapping[str, str]) -> str:
         """Return the `digest` that it had while some columns of its table had other names."""
-        nodes = [_rename_fields(node, former_names) for node in self.plan.nodes[:-1]]
+        nodes = [_rename_fields(node, old_names) for node in self.plan.nodes[:-1]]
         nodes.append(replace(self.node, columns=(), merges_rarely=False, batches_backlogs=False, sorts_backlogs=False))
         return digest_plan(nodes, self.part.types)
 

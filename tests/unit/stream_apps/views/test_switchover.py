@@ -16,7 +16,7 @@ from fluvial.base.transport.deployment import (
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.plan.views.step import ViewStep
-from fluvial.stream_apps.views.deployment.former_views import FormerViewStep
+from fluvial.stream_apps.views.deployment.replaced_views import ReplacedViewStep
 from fluvial.stream_apps.views.runtime.switchover import Switchover, read_held_rows
 from support.dataflows import shared_workspace
 from support.view_runs import plan_catalog
@@ -61,12 +61,12 @@ def test_former_version_ends_at_the_mark_of_its_successor_only(view):
     # Its checkpoint may be from the edit with which it began.
     began = open_switchover(view, ViewStep, 3)
     began.follow_mark(3)
-    former = open_switchover(view, FormerViewStep, 3, predecessor=began)
+    former = open_switchover(view, ReplacedViewStep, 3, predecessor=began)
     assert former.admit(change(view, 1, 1))
 
     former.follow_mark(4)
 
-    assert not open_switchover(view, FormerViewStep, 3, predecessor=former).admit(change(view, 1, 1))
+    assert not open_switchover(view, ReplacedViewStep, 3, predecessor=former).admit(change(view, 1, 1))
 
 
 def test_marks_and_held_rows_mean_nothing_outside_an_edit(view):

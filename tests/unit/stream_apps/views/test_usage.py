@@ -17,7 +17,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.views.deployment.former_views import FormerViewStep
+from fluvial.stream_apps.views.deployment.replaced_views import ReplacedViewStep
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker import spare_thread, usage
@@ -100,7 +100,7 @@ def test_one_reader_pays_for_a_view_that_is_left_out(catalog, clock):
 
 def test_the_former_version_of_a_view_does_not_use_the_meter_of_the_new_plan(catalog):
     branch = ViewRun(catalog)._new_stage("sales", 0).branches[-1]
-    former = FormerViewStep(branch.step.view, branch.step.place)
+    former = ReplacedViewStep(branch.step.view, branch.step.place)
     assert ViewOperator.from_step(former, branch.operator._context)._meter is not branch.operator._meter
 
 

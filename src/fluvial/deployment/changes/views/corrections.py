@@ -35,9 +35,9 @@ class Correction:
 
 async def read_deletion(inputs: TableInputs, deletion: AnnouncedDeletion) -> Correction | None:
     """Return what repeats a deletion; None if the origin and its archive lack that."""
-    log = inputs.former.origin_log
+    log = inputs.deployed.origin_log
     place = deletion.place
-    if place is None or place.topic_id != log.topic_id or not inputs.has_former_origin:
+    if place is None or place.topic_id != log.topic_id or not inputs.has_same_origin:
         return None
     first, end = place.mark_offsets
     if first < inputs.available_origin_offsets[0] or end > log.end_offsets[0]:

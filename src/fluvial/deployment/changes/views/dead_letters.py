@@ -25,7 +25,7 @@ def find_redriven_offsets(inputs: TableInputs) -> ErasedOffsets:
     resolutions = DeadLetterLog(inputs.settings.kafka, inputs.registry).resolutions([topic])
     by_partition = defaultdict[int, set[tuple[int, int]]](set)
     for record, resolution in resolutions.items():
-        if resolution.state == "redriven" and record.partition < len(inputs.former.origin_log.end_offsets):
+        if resolution.state == "redriven" and record.partition < len(inputs.deployed.origin_log.end_offsets):
             by_partition[record.partition].add((record.offset, record.timestamp))
     return {
         (topic, number): np.array(sorted(asyncio.run(_confirm_offsets(inputs, number, places))), np.int64)
@@ -35,7 +35,7 @@ def find_redriven_offsets(inputs: TableInputs) -> ErasedOffsets:
 
 async def _confirm_offsets(inputs: TableInputs, number: int, places: set[tuple[int, int]]) -> set[int]:
     """Compare offsets and timestamps with the log. If that was created again or set back, it has other records there."""
-    log = inputs.former.origin_log
+    log = inputs.deployed.origin_log
     available = inputs.available_origin_offsets[number]
     # A task topic may still have these.
     confirmed = {offset for offset, _ in places if offset < available}
@@ -66,7 +66,7 @@ class WatchedRecords:
         """Pass a batch through a stage that has only the table."""
         table = stage.operators_of(TableOperator)[0].table
         topic = table.declared.topic
-        former_origin_offsets = table.history.origin_offsets
+        old_origin_offsets = table.history.origin_offsets
         is_new = records.offset >= stage.next_offset
         output = stage.process(records, log_end)
         refused = {_identify_record(letter): letter.fields["error_type"] for letter in output.dead}
@@ -78,7 +78,7 @@ class WatchedRecords:
             entries = open_packs(records, topic)[0].entries
             partitions, offsets, timestamps = entries["partition"], entries["offset"], entries["timestamp"]
             count = 1 + int(partitions.max(initial=0))
-            is_new = offsets >= pad_offsets(former_origin_offsets, count)[partitions]
+            is_new = offsets >= pad_offsets(old_origin_offsets, count)[partitions]
             is_new &= offsets < pad_offsets(table.history.origin_offsets, count)[partitions]
         for row in np.flatnonzero(is_new & np.isin(offsets, self._offsets)):
             record = RecordId(topic, int(partitions[row]), int(offsets[row]), int(timestamps[row]))

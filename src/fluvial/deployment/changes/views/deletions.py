@@ -13,6 +13,6 @@ def require_fitting_deletions(table: SqlTable, records: RecordColumns, first_off
             raise ChangeError(
                 f"no checkpoint of table {table.name} has the DELETE at {records.topic}[{records.partition}]@{offset}, "
                 "which cannot be repeated after this edit",
-                hint="let workers with the former declaration write a checkpoint, and try again. "
+                hint="let workers with the previous declaration write a checkpoint, and try again. "
                 "With --incomplete, deleted events may come back",
             )

@@ -51,7 +51,7 @@ class TableRewriter:
             self.table.apply(match_names(rows, self._schema), offsets)
 
     def copy_events(self, events: pa.Table) -> None:
-        """Add events with their ids. After a resize, those of several former partitions have equal numbers."""
+        """Add events with their ids. After a resize, those of several previous partitions have equal numbers."""
         if isinstance(self.table, EventTable):
             self.table.add_with_ids(match_names(events, self._schema), numbers_of(events, ID))
         else:
@@ -101,8 +101,8 @@ def drop_events_after(table: StoredTable, time_ms: int) -> None:
 
 def read_versions(source: StoredTable, target: SqlTable) -> Iterator[pa.Table]:
     """Yield rows in the order in which to apply them. With the same primary key, deleted ones still reject older records."""
-    former_key = tuple(target.new_names.get(name, name) for name in source.declared.primary_key)
-    if not target.primary_key or target.primary_key != former_key:
+    old_key = tuple(target.new_names.get(name, name) for name in source.declared.primary_key)
+    if not target.primary_key or target.primary_key != old_key:
         yield from source.scan()
         return
     for rows in source.store.scan():

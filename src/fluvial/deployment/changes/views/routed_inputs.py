@@ -18,7 +18,7 @@ from fluvial.base.formats.packs import open_packs
 from fluvial.base.transport.erased import AnnouncedDeletion, read_deletions
 from fluvial.base.transport.messages import columns_of
 from fluvial.deployment.changes.views.corrections import Correction, read_deletion, read_erasures
-from fluvial.deployment.changes.views.former_tables import FormerPartition
+from fluvial.deployment.changes.views.deployed_tables import DeployedPartition
 from fluvial.deployment.changes.views.table_inputs import PartitionInput, TableInputs, read_with_archive
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.views.planned import PlannedView
@@ -40,57 +40,57 @@ class RoutedInputs(TableInputs):
     """The inputs of a routed table. Its log is the task topic, but ``recipe.log`` is the fate of the origin."""
 
     @property
-    def has_former_log(self) -> bool:
-        return not self.former.has_other_topic and not self.recipe.has_lost_task_log
+    def has_same_log(self) -> bool:
+        return not self.deployed.has_other_topic and not self.recipe.has_lost_task_log
 
     @property
-    def has_former_origin(self) -> bool:
-        return self.recipe.keeps_rows and not self.former.has_other_origin
+    def has_same_origin(self) -> bool:
+        return self.recipe.keeps_rows and not self.deployed.has_other_origin
 
     @cached_property
     def available_offsets(self) -> list[int]:
-        return list(self.former.log.first_offsets)
+        return list(self.deployed.log.first_offsets)
 
-    def has_tail(self, former: FormerPartition) -> bool:
+    def has_tail(self, deployed: DeployedPartition) -> bool:
         """Return whether the task topic continues a task."""
-        log = self.former.log
-        number = former.number
-        if not self.has_former_log or number >= len(log.end_offsets) or not self.recipe.keeps_rows:
+        log = self.deployed.log
+        number = deployed.number
+        if not self.has_same_log or number >= len(log.end_offsets) or not self.recipe.keeps_rows:
             return False
         # Without a state, it is not known which packs count, or by which key they were routed.
-        if number not in self.former.snapshots and (self.last_rebuild.raised_by or self.recipe.redistributes):
+        if number not in self.deployed.snapshots and (self.last_rebuild.raised_by or self.recipe.redistributes):
             return False
-        return log.first_offsets[number] <= former.next_offset <= log.end_offsets[number]
+        return log.first_offsets[number] <= deployed.next_offset <= log.end_offsets[number]
 
     @cached_property
     def rereads_origin(self) -> bool:
         """Whether the origin replaces all stored rows. Events don't know their offsets there, so it cannot replace some."""
         if not self.recipe.rereads or self.last_rebuild.keeps_below or any(self.available_origin_offsets):
             return False
-        partitions = self.former.partitions
+        partitions = self.deployed.partitions
         has_deletions = any(one.history.deletions for one in partitions)
         return not has_deletions and not any(asyncio.run(self._has_removal(one)) for one in partitions)
 
     @cached_property
     def partitions(self) -> list[PartitionInput]:
-        return list(map(self._choose_input, self.former.partitions))
+        return list(map(self._choose_input, self.deployed.partitions))
 
     @cached_property
     def skipped_records(self) -> int:
-        if not self.has_former_origin:
-            return sum(self.former.origin_log.first_offsets) if self.recipe.log == "recreated" else 0
-        reached_offsets = [asyncio.run(self._find_reached_offsets(one)) for one in self.former.partitions]
+        if not self.has_same_origin:
+            return sum(self.deployed.origin_log.first_offsets) if self.recipe.log == "recreated" else 0
+        reached_offsets = [asyncio.run(self._find_reached_offsets(one)) for one in self.deployed.partitions]
         return count_between(find_least_offsets(reached_offsets), self.available_origin_offsets)
 
     def find_obstacle(self) -> str:
-        if all(map(self.has_tail, self.former.partitions)):
+        if all(map(self.has_tail, self.deployed.partitions)):
             return super().find_obstacle()
         return f"{self.table.task_topic} lacks records that it has not stored"
 
     def list_missed_deletions(self) -> list[AnnouncedDeletion]:
         table = self.table
         since_ms = 0.0
-        if self.recipe.restored is not None and self.former.is_undone:  # only those after the undone write stay
+        if self.recipe.restored is not None and self.deployed.is_undone:  # only those after the undone write stay
             since_ms = min((write.time_ms for write in self.recipe.restored.undone_writes), default=math.inf)
         return [
             deletion
@@ -103,12 +103,12 @@ class RoutedInputs(TableInputs):
     def find_lacks(self, view: PlannedView | None = None) -> TableLacks:
         return self._find_lacks([*self._list_histories(view), TableHistory(missing_records=self.skipped_records)])
 
-    def choose_forks(self, view: PlannedView) -> dict[int, FormerPartition]:
+    def choose_forks(self, view: PlannedView) -> dict[int, DeployedPartition]:
         """A fork would ignore the packs of the routers that follow a rebuild."""
         return {} if self.recipe.is_rebuilt else super().choose_forks(view)
 
     def list_origin_starts(self) -> list[int] | None:
-        if not self.has_former_origin:
+        if not self.has_same_origin:
             return None
         stored_offsets = find_least_offsets(one.history.origin_offsets for one in self.partitions)
         return list(find_greatest_offsets([stored_offsets, self.available_origin_offsets]))
@@ -120,17 +120,17 @@ class RoutedInputs(TableInputs):
         restored = self.recipe.restored
         if (first_offsets := self.list_origin_starts()) is not None:
             # Other rows have had all erasures, and the records that Kafka had then are on the list of erased ones.
-            reads_archive = count_between(first_offsets, self.former.origin_log.first_offsets)
+            reads_archive = count_between(first_offsets, self.deployed.origin_log.first_offsets)
             if reads_archive or (restored is not None and restored.is_before_erasure):
                 topic = self.table.topic
-                corrections += asyncio.run(read_erasures(self.settings, topic, self.former.origin_log, first_offsets))
+                corrections += asyncio.run(read_erasures(self.settings, topic, self.deployed.origin_log, first_offsets))
         return sorted(corrections, key=lambda correction: sum(correction.offsets))
 
     @cached_property
     def _later_deletions(self) -> list[tuple[AnnouncedDeletion, Correction | None]]:
         """Those that neither the rows nor their tails are sure to have, each with what repeats it."""
-        former = self.former
-        if all(map(self.has_tail, former.partitions)) and not former.is_replaced:
+        deployed = self.deployed
+        if all(map(self.has_tail, deployed.partitions)) and not deployed.is_replaced:
             return []
         deletions = [one for one in read_deletions(self.settings.kafka) if one.table == self.table.name]
         return [(one, asyncio.run(read_deletion(self, one))) for one in deletions if not self._is_stored(one)]
@@ -145,7 +145,7 @@ class RoutedInputs(TableInputs):
     async def read_origin(self, first_offsets: Sequence[int], end_offsets: Sequence[int]) -> AsyncIterator[Merged]:
         """Yield records of the origin and its archive, in the order of a router."""
         topic = self.table.topic
-        log = self.former.origin_log
+        log = self.deployed.origin_log
         if not count_between(first_offsets, log.first_offsets):
             async for merged in read_merged(self.settings.kafka, topic, first_offsets, end_offsets):
                 yield merged
@@ -163,28 +163,30 @@ class RoutedInputs(TableInputs):
                 merge.set_ends(end_offsets)
                 yield merge.take()
 
-    def _choose_input(self, former: FormerPartition) -> PartitionInput:
-        history = self._convert_history(former)
+    def _choose_input(self, deployed: DeployedPartition) -> PartitionInput:
+        history = self._convert_history(deployed)
         if self.rereads_origin:
             empty_history = TableHistory(horizon_ms=history.horizon_ms, event_base=history.event_base)
-            return PartitionInput(former, former.next_offset, empty_history)
-        first = self._find_least_offset(former)
-        if first < former.next_offset:
-            history = self._drop_later_periods(history, former, first)
-        return PartitionInput(former, first, history)
+            return PartitionInput(deployed, deployed.next_offset, empty_history)
+        first = self._find_least_offset(deployed)
+        if first < deployed.next_offset:
+            history = self._drop_later_periods(history, deployed, first)
+        return PartitionInput(deployed, first, history)
 
-    def _find_least_offset(self, former: FormerPartition) -> int:
+    def _find_least_offset(self, deployed: DeployedPartition) -> int:
         table = self.table
-        loses_primary_key = "primary key" in self.former.description and not table.primary_key
-        if not self.recipe.rereads or loses_primary_key or not self.has_tail(former) or self.former.is_replaced:
-            return former.next_offset
+        loses_primary_key = "primary key" in self.deployed.description and not table.primary_key
+        if not self.recipe.rereads or loses_primary_key or not self.has_tail(deployed) or self.deployed.is_replaced:
+            return deployed.next_offset
         seeds = [one for one in self.last_rebuild.inputs if one.topic == table.task_topic]
-        seed_offsets = [one.first_offsets[former.number] for one in seeds if one.first_offsets]
-        first = max(self.available_offsets[former.number], former.history.repeated_before, *seed_offsets)
-        return min(self.skip_deletions(former, first), former.next_offset)
+        seed_offsets = [one.first_offsets[deployed.number] for one in seeds if one.first_offsets]
+        first = max(self.available_offsets[deployed.number], deployed.history.repeated_before, *seed_offsets)
+        return min(self.skip_deletions(deployed, first), deployed.next_offset)
 
-    def _read_tail(self, former: FormerPartition) -> aclosing[AsyncGenerator[RecordColumns]]:
-        return aclosing(self.read(former.number, former.next_offset, self.former.log.end_offsets[former.number]))
+    def _read_tail(self, deployed: DeployedPartition) -> aclosing[AsyncGenerator[RecordColumns]]:
+        return aclosing(
+            self.read(deployed.number, deployed.next_offset, self.deployed.log.end_offsets[deployed.number])
+        )
 
     async def _read_first_timestamp(self, number: int, first: int, end: int) -> float:
         """Periods have the times of the origin."""
@@ -196,24 +198,24 @@ class RoutedInputs(TableInputs):
                     return int(timestamps[0])
         return float("inf")
 
-    async def _has_removal(self, former: FormerPartition) -> bool:
+    async def _has_removal(self, deployed: DeployedPartition) -> bool:
         """Return whether a tail has the mark of a deletion or an erasure, which the origin lacks."""
-        if self.has_tail(former):
-            async with self._read_tail(former) as batches:
+        if self.has_tail(deployed):
+            async with self._read_tail(deployed) as batches:
                 async for records in batches:
                     mark_rows = np.flatnonzero(records.value.length < 0)
                     offsets = [*read_deletion_marks(records), *read_erasure_marks(records, mark_rows)]
-                    if max(offsets, default=-1) >= former.next_offset:
+                    if max(offsets, default=-1) >= deployed.next_offset:
                         return True
         return False
 
-    async def _find_reached_offsets(self, former: FormerPartition) -> Sequence[int]:
+    async def _find_reached_offsets(self, deployed: DeployedPartition) -> Sequence[int]:
         """Return the origin offsets to which a tail leads without a gap, if the origin itself does not have the records."""
-        history = former.history
+        history = deployed.history
         offsets = history.origin_offsets
-        if not self.has_tail(former) or not count_between(offsets, self.available_origin_offsets):
+        if not self.has_tail(deployed) or not count_between(offsets, self.available_origin_offsets):
             return offsets
-        async with self._read_tail(former) as batches:
+        async with self._read_tail(deployed) as batches:
             async for records in batches:
                 packed, _ = open_packs(records, self.table.topic)
                 for pack in packed.packs.values():

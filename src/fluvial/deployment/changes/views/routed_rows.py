@@ -1,7 +1,7 @@
 """Computes the rows of a table in a routed division; see `routed_inputs`. For plan and apply alike.
 
 A rebuild routes the rest of the origin in memory, so that all tasks end at the same origin offsets. Routers of a new generation
-begin there, and the tasks ignore what former ones still write. That covers edits, other record keys, and lost topics alike.
+begin there, and the tasks ignore what previous ones still write. That covers edits, other record keys, and lost topics alike.
 """
 
 import asyncio
@@ -18,8 +18,8 @@ from fluvial.base.formats.columnar.records import I64
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.deployment.changes.views import rewriting
+from fluvial.deployment.changes.views.deployed_tables import DeployedPartition
 from fluvial.deployment.changes.views.edits.replay import EditReplay
-from fluvial.deployment.changes.views.former_tables import FormerPartition
 from fluvial.deployment.changes.views.routed_inputs import RoutedInputs
 from fluvial.deployment.changes.views.table_inputs import PartitionInput
 from fluvial.deployment.changes.views.table_rows import LogListener, TableRows, erase_events
@@ -50,31 +50,31 @@ class RoutedRows(TableRows):
 
     @cached_property
     def unedited(self) -> list[StoredTable]:
-        former = self._former
-        tables = list(map(former.open_unedited, former.partitions))
+        deployed = self._deployed
+        tables = list(map(deployed.open_unedited, deployed.partitions))
         if SQL_TABLE not in self._inputs.schema:
             return tables
-        for table, partition in zip(tables, former.partitions, strict=True):
+        for table, partition in zip(tables, deployed.partitions, strict=True):
             if self._inputs.has_tail(partition):
                 stage = self._open_unedited_stage(TablePartition(table, partition.next_offset))
-                end = former.log.end_offsets[partition.number]
+                end = deployed.log.end_offsets[partition.number]
                 asyncio.run(self._process(stage, end, LogListener()))
         partitions = self._leave_task_log(tables)
         stages = list(map(self._open_unedited_stage, partitions))
-        self._read_origin(stages, former.origin_log.end_offsets, [LogListener()] * len(stages))
+        self._read_origin(stages, deployed.origin_log.end_offsets, [LogListener()] * len(stages))
         return [partition.table for partition in partitions]
 
-    def fill_all(self, listen: Callable[[FormerPartition], LogListener]) -> list[TablePartition]:
+    def fill_all(self, listen: Callable[[DeployedPartition], LogListener]) -> list[TablePartition]:
         if not self._recipe.is_rebuilt:
             return super().fill_all(listen)
         sources = self._inputs.partitions
-        listeners = [listen(source.former) for source in sources]
-        replays = [EditReplay(self._step.table, self.edits, self._former.workspace) for _ in sources]
+        listeners = [listen(source.deployed) for source in sources]
+        replays = [EditReplay(self._step.table, self.edits, self._deployed.workspace) for _ in sources]
         invalid_ids: list[list[I64]] = [[] for _ in sources]
         partitions = self._leave_task_log(
             list(map(self._read_tail, sources, listeners, replays, invalid_ids, strict=False))
         )
-        all_ends = [*(edit.end_offsets for edit in self.edits), self._former.origin_log.end_offsets]
+        all_ends = [*(edit.end_offsets for edit in self.edits), self._deployed.origin_log.end_offsets]
         for number, end_offsets in enumerate(all_ends):
             stages = [self._open_before_edit(one, replays[one.table.partition], number) for one in partitions]
             self._read_origin(stages, end_offsets, listeners)
@@ -105,11 +105,11 @@ class RoutedRows(TableRows):
         if self._recipe.log == "recreated":
             tables[0].history = tables[0].history.with_missing(self._inputs.skipped_records)
         partitions = []
-        for table, end in zip(tables, self._former.log.end_offsets, strict=True):
+        for table, end in zip(tables, self._deployed.log.end_offsets, strict=True):
             event_base = max(next_number - (end << table.declared.division.slot_bits), 0)
             table.history = replace(
                 replace(table.history, deletions=deletions).on_new_log(event_base, origin_offsets),
-                origin_id="" if self._recipe.log == "copied" else self._former.origin_log.topic_id,
+                origin_id="" if self._recipe.log == "copied" else self._deployed.origin_log.topic_id,
                 router_generation=self._generation,
                 router_start=tuple(origin_offsets),
             )
@@ -121,7 +121,7 @@ class RoutedRows(TableRows):
     ) -> tuple[list[StoredTable], rewriting.ChoosePartitions]:
         """Return tasks with the rows of others, by the record key of a declaration."""
         chooser = TaskChooser(keyed, self._inputs.schema, count)
-        targets = [open_table(sources[0].declared, self._former.workspace, task) for task in range(count)]
+        targets = [open_table(sources[0].declared, self._deployed.workspace, task) for task in range(count)]
         histories = combine_histories([source.history for source in sources], count)
         for target, history in zip(targets, histories, strict=True):
             target.reset(replace(history, origin_offsets=sources[0].history.origin_offsets))
@@ -138,33 +138,33 @@ class RoutedRows(TableRows):
         self, source: PartitionInput, listener: LogListener, replay: EditReplay, invalid_ids: list[I64]
     ) -> StoredTable:
         """Return a task with its stored rows and its tail."""
-        former = source.former
+        deployed = source.deployed
         partition = self._keep_rows(source, invalid_ids)
         table = partition.table
-        if self._inputs.rereads_origin or not self._inputs.has_tail(former):
+        if self._inputs.rereads_origin or not self._inputs.has_tail(deployed):
             return table
-        origin_offsets = former.history.origin_offsets
+        origin_offsets = deployed.history.origin_offsets
         # Each edit has raised the generation of the routers, so a tail lies between two of them.
         edits = self._inputs.last_rebuild.edits
         edit_number = sum(not count_between(origin_offsets, edit.end_offsets) for edit in edits)
         stage = self._open_before_edit(partition, replay, edit_number)
         missing_records = table.history.missing_records
-        if partition.next_offset < former.next_offset:
+        if partition.next_offset < deployed.next_offset:
             table.history = replace(table.history, origin_offsets=())
-            asyncio.run(self._process(stage, former.next_offset, listener))
+            asyncio.run(self._process(stage, deployed.next_offset, listener))
         table.history = replace(table.history, origin_offsets=origin_offsets, missing_records=missing_records)
-        asyncio.run(self._process(stage, self._former.log.end_offsets[former.number], listener))
+        asyncio.run(self._process(stage, self._deployed.log.end_offsets[deployed.number], listener))
         return table
 
     def _leave_task_log(self, tables: Sequence[StoredTable]) -> list[TablePartition]:
         """Return tasks that accept the packs of `_route`."""
-        former = self._former
+        deployed = self._deployed
         if self._regroups_keys:
             tables, _ = self._divide(tables, tables[0].declared, len(tables))
         for table in tables:
             origin_offsets = table.history.origin_offsets or (0,)  # without any, it would not notice a gap
             table.history = replace(table.history, origin_offsets=origin_offsets, router_generation=0)
-        offset = max([0, *former.log.end_offsets, *(partition.next_offset for partition in former.partitions)])
+        offset = max([0, *deployed.log.end_offsets, *(partition.next_offset for partition in deployed.partitions)])
         return [TablePartition(table, offset + _SKIPPED_OFFSETS) for table in tables]
 
     # --- the origin
@@ -172,7 +172,7 @@ class RoutedRows(TableRows):
     @property
     def _regroups_keys(self) -> bool:
         """Whether producers have chosen the partitions of rows that later records replace. They may have another hash."""
-        return (self._former.was_unrouted or self._former.has_split_keys) and bool(self._step.table.primary_key)
+        return (self._deployed.was_unrouted or self._deployed.has_split_keys) and bool(self._step.table.primary_key)
 
     def _read_origin(
         self, stages: Sequence[PartitionStage], end_offsets: Sequence[int], listeners: Sequence[LogListener]
@@ -197,10 +197,10 @@ class RoutedRows(TableRows):
     ) -> None:
         """Give all tasks their records before some offsets of the origin."""
         inputs = self._inputs
-        if not inputs.has_former_origin or not stages:
+        if not inputs.has_same_origin or not stages:
             return
         tables = list(map(_find_table, stages))
-        log_ends = self._former.origin_log.end_offsets
+        log_ends = self._deployed.origin_log.end_offsets
         ends = find_least_offsets([end_offsets, log_ends])[: len(log_ends)]
         stored_offsets = find_least_offsets(table.history.origin_offsets for table in tables)
         if not count_between(stored_offsets, ends):
@@ -208,7 +208,7 @@ class RoutedRows(TableRows):
         readable_offsets = find_greatest_offsets([stored_offsets, inputs.available_origin_offsets])
         firsts = list(map(min, readable_offsets, ends, strict=False))
         is_keyed_as_declared = inputs.rereads_origin or self._regroups_keys
-        keyed = tables[0].declared if is_keyed_as_declared else self._former.keyed_table
+        keyed = tables[0].declared if is_keyed_as_declared else self._deployed.keyed_table
         division = replace(keyed.division, tasks=len(stages))
         packer = Packer(replace(keyed, division=division), inputs.schema, inputs.registry, firsts)
         await _deliver(packer.pack([]), stages, listeners, self._inputs.settings.clients.now_ms())  # shows any gap

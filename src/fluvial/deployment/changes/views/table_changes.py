@@ -51,7 +51,7 @@ class TableSeeds:
         is_recorded: whether the table has a new `TableRebuild`, so that workers take it from the seeds too.
         alters_rows: whether the plan has shown that its conversion removes or alters some rows.
         kept_until_ms: later events are dropped, because a new copy has them.
-        replayed: its partitions at the ends of a snapshot's in-flight records; see `FormerTable.prefer_replayed`.
+        replayed: its partitions at the ends of a snapshot's in-flight records; see `DeployedTable.prefer_replayed`.
         keeps_ids: whether views continue with its events, so that these must not be renumbered for another log.
     """
 

@@ -11,7 +11,7 @@ from fluvial.base.formats.columnar.records import RecordColumns, before_offset
 from fluvial.base.transport.deployment import TableRebuild
 from fluvial.base.transport.erased import AnnouncedDeletion
 from fluvial.base.transport.registry import Registry
-from fluvial.deployment.changes.views.former_tables import FormerPartition, FormerTable
+from fluvial.deployment.changes.views.deployed_tables import DeployedPartition, DeployedTable
 from fluvial.deployment.changes.views.table_changes import TableRecipe
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
@@ -26,7 +26,7 @@ from fluvial.stream_apps.views.tables.history import BEFORE_LOG, TableHistory
 class PartitionInput:
     """The stored rows before ``first_offset``, which have this ``history``, and the records from there on."""
 
-    former: FormerPartition
+    deployed: DeployedPartition
     first_offset: int
     history: TableHistory
 
@@ -38,7 +38,7 @@ class TableInputs:
     settings: Settings
     registry: Registry
     schema: Mapping[str, Any]
-    former: FormerTable
+    deployed: DeployedTable
     last_rebuild: TableRebuild
     recipe: TableRecipe
 
@@ -48,14 +48,14 @@ class TableInputs:
         return self.recipe.step.table
 
     @property
-    def has_former_log(self) -> bool:
+    def has_same_log(self) -> bool:
         """Whether the offsets of the stored rows are those of the present log."""
-        return self.recipe.log in ("same", "copied") and not self.former.has_other_topic
+        return self.recipe.log in ("same", "copied") and not self.deployed.has_other_topic
 
     @property
-    def has_former_origin(self) -> bool:
+    def has_same_origin(self) -> bool:
         """The same for the table's own topic. Only a routed table has another log."""
-        return self.has_former_log
+        return self.has_same_log
 
     @property
     def skips_expiry(self) -> bool:
@@ -64,49 +64,51 @@ class TableInputs:
         The mistake before an undo may be a retention, or a view that has frozen wrong rows. And views that continue a
         snapshot could not read the records after an edit themselves.
         """
-        return self.former.is_undone or (self.former.restored is not None and self.recipe.converts)
+        return self.deployed.is_undone or (self.deployed.restored is not None and self.recipe.converts)
 
     @cached_property
     def available_offsets(self) -> list[int]:
         """The first offset of each partition that the log or the archive has."""
-        return self._find_available_offsets(self.former.log)
+        return self._find_available_offsets(self.deployed.log)
 
     @cached_property
     def available_origin_offsets(self) -> list[int]:
         """The same for the table's own topic."""
-        return self._find_available_offsets(self.former.origin_log)
+        return self._find_available_offsets(self.deployed.origin_log)
 
     def _find_available_offsets(self, log: Log) -> list[int]:
         archive = self.settings.worker.archive
-        uses_archive = archive and self.recipe.is_rebuilt and self.has_former_origin and any(log.first_offsets)
+        uses_archive = archive and self.recipe.is_rebuilt and self.has_same_origin and any(log.first_offsets)
         archived = archived_ranges(str(archive), self.table.topic, log) if uses_archive else {}
         return [archived[number][0] if number in archived else first for number, first in enumerate(log.first_offsets)]
 
     @cached_property
     def partitions(self) -> list[PartitionInput]:
-        """The input of each former partition."""
-        if not self.has_former_log:
-            return [PartitionInput(one, one.next_offset, self._convert_history(one)) for one in self.former.partitions]
-        return list(map(self._choose_input, self.former.partitions))
+        """The input of each previous partition."""
+        if not self.has_same_log:
+            return [
+                PartitionInput(one, one.next_offset, self._convert_history(one)) for one in self.deployed.partitions
+            ]
+        return list(map(self._choose_input, self.deployed.partitions))
 
     @property
     def skipped_records(self) -> int:
         """At most so many records were deleted since the table has last stored any."""
-        if self.has_former_log:
-            return sum(max(one.first_offset - one.former.next_offset, 0) for one in self.partitions)
-        return sum(self.former.log.first_offsets) if self.recipe.log == "recreated" else 0
+        if self.has_same_log:
+            return sum(max(one.first_offset - one.deployed.next_offset, 0) for one in self.partitions)
+        return sum(self.deployed.log.first_offsets) if self.recipe.log == "recreated" else 0
 
     def find_lacks(self, view: PlannedView | None = None) -> TableLacks:
         """Return what the table lacks afterwards, or the rows with which a view begins."""
-        of_new_log = TableHistory(missing_records=0 if self.has_former_log else self.skipped_records)
+        of_new_log = TableHistory(missing_records=0 if self.has_same_log else self.skipped_records)
         return self._find_lacks([*self._list_histories(view), of_new_log])
 
     def _list_histories(self, view: PlannedView | None) -> list[TableHistory]:
-        histories = {one.former.number: one.history for one in self.partitions}
+        histories = {one.deployed.number: one.history for one in self.partitions}
         histories |= {number: fork.history for number, fork in self.choose_forks(view).items()} if view else {}
         return list(histories.values())
 
-    def choose_forks(self, view: PlannedView) -> dict[int, FormerPartition]:
+    def choose_forks(self, view: PlannedView) -> dict[int, DeployedPartition]:
         """Return a view's own rows, for the partitions in which these lack less than the table's."""
         fields = view.fields_of(self.table.name)
 
@@ -121,9 +123,9 @@ class TableInputs:
             or not any(map(any, of_table))
         ):
             return {}
-        if any(one.history.horizon_ms for one in self.former.partitions):  # frozen states complement the table's rows
+        if any(one.history.horizon_ms for one in self.deployed.partitions):  # frozen states complement the table's rows
             return {}
-        forks = self.former.list_forks(view.name)
+        forks = self.deployed.list_forks(view.name)
         return {fork.number: fork for fork in forks if count_lacks(fork.history) < of_table[fork.number]}
 
     def find_obstacle(self) -> str:
@@ -137,67 +139,69 @@ class TableInputs:
 
     def list_origin_starts(self) -> list[int] | None:
         """Return from which offsets the table's own topic is read, if it continues the stored rows."""
-        return [one.first_offset for one in self.partitions] if self.has_former_log else None
+        return [one.first_offset for one in self.partitions] if self.has_same_log else None
 
     def read(self, number: int, first: int, end: int) -> AsyncGenerator[RecordColumns]:
         """Yield the records of a partition; see `read_with_archive`."""
-        return read_with_archive(self.settings, self.table.task_topic, self.former.log, number, (first, end))
+        return read_with_archive(self.settings, self.table.task_topic, self.deployed.log, number, (first, end))
 
-    def skip_deletions(self, former: FormerPartition, first: int) -> int:
+    def skip_deletions(self, deployed: DeployedPartition, first: int) -> int:
         """Return the first offset at or after another from which the records bring no deleted event back."""
-        for span in self._convert_history(former).deletions:
+        for span in self._convert_history(deployed).deletions:
             may_revive = span.first_offset < 0 or bool(self.table.identity)
-            if may_revive and span.first_offset < first <= span.mark_offset < former.next_offset:
+            if may_revive and span.first_offset < first <= span.mark_offset < deployed.next_offset:
                 return span.mark_offset + 1
         return first
 
     def _find_lacks(self, histories: Iterable[TableHistory]) -> TableLacks:
         return find_lacks(self.table, self.schema, histories, self.registry)
 
-    def _convert_history(self, former: FormerPartition) -> TableHistory:
-        history = replace(former.history, missing_records=0) if self.recipe.forgets_gaps else former.history
+    def _convert_history(self, deployed: DeployedPartition) -> TableHistory:
+        history = replace(deployed.history, missing_records=0) if self.recipe.forgets_gaps else deployed.history
         if not self.recipe.converts:
             return history
-        history = self.former.edit.convert_history(history, self.registry)
-        if history.deletions and self.former.edit.changes_keys:  # the repetitions of deleted events might count now
+        history = self.deployed.edit.convert_history(history, self.registry)
+        if history.deletions and self.deployed.edit.changes_keys:  # the repetitions of deleted events might count now
             return history.with_deletion(BEFORE_LOG, history.deletions[-1].mark_offset)
         return history
 
-    def _choose_input(self, former: FormerPartition) -> PartitionInput:
-        available = self.available_offsets[former.number]
-        history = self._convert_history(former)
-        first = self.skip_deletions(former, max(available, self._find_least_offset(former)))
-        if first >= former.next_offset:
-            return PartitionInput(former, first, history.with_missing(first - former.next_offset))
+    def _choose_input(self, deployed: DeployedPartition) -> PartitionInput:
+        available = self.available_offsets[deployed.number]
+        history = self._convert_history(deployed)
+        first = self.skip_deletions(deployed, max(available, self._find_least_offset(deployed)))
+        if first >= deployed.next_offset:
+            return PartitionInput(deployed, first, history.with_missing(first - deployed.next_offset))
         has_rows_of_lost_log = bool(self.last_rebuild.keeps_below)
         if not first and not has_rows_of_lost_log:
-            return PartitionInput(former, 0, TableHistory(horizon_ms=history.horizon_ms, event_base=history.event_base))
-        history = self._drop_later_periods(history, former, first)
+            return PartitionInput(
+                deployed, 0, TableHistory(horizon_ms=history.horizon_ms, event_base=history.event_base)
+            )
+        history = self._drop_later_periods(history, deployed, first)
         if not has_rows_of_lost_log and not self.last_rebuild.combines_partitions:
             history = replace(history, missing_records=min(history.missing_records, first))
-        return PartitionInput(former, first, history)
+        return PartitionInput(deployed, first, history)
 
-    def _drop_later_periods(self, history: TableHistory, former: FormerPartition, first: int) -> TableHistory:
-        first_ms = asyncio.run(self._read_first_timestamp(former.number, first, former.next_offset))
+    def _drop_later_periods(self, history: TableHistory, deployed: DeployedPartition, first: int) -> TableHistory:
+        first_ms = asyncio.run(self._read_first_timestamp(deployed.number, first, deployed.next_offset))
         later_periods = [period for period in history.periods[1:] if (period.first_ms or 0) < first_ms]
         return replace(history, periods=(*history.periods[:1], *later_periods))
 
-    def _find_least_offset(self, former: FormerPartition) -> int:
+    def _find_least_offset(self, deployed: DeployedPartition) -> int:
         """Return from where the records of a partition can replace stored rows."""
         table = self.table
         last = self.last_rebuild
         is_whole = not any(self.available_offsets) and not last.keeps_below
-        was_changing = "primary key" in self.former.description
+        was_changing = "primary key" in self.deployed.description
         if not self.recipe.rereads or (was_changing and not table.primary_key and not is_whole):
-            return former.next_offset
+            return deployed.next_offset
         # Rows that have moved are read again in all partitions or in none.
         if is_whole and last.combines_partitions:
-            is_whole = not any(self._convert_history(one).has_unrepeatable_deletion for one in self.former.partitions)
+            is_whole = not any(self._convert_history(one).has_unrepeatable_deletion for one in self.deployed.partitions)
         # The log does not say which of two partitions has the newer version of a key.
         if is_whole and not (last.combines_partitions and table.primary_key):
             return 0
         if (last.combines_partitions or last.keeps_below) and last.inputs:  # earlier rows have lost their offsets
-            return min(dict(enumerate(last.inputs[0].first_offsets)).get(former.number, 0), former.next_offset)
+            return min(dict(enumerate(last.inputs[0].first_offsets)).get(deployed.number, 0), deployed.next_offset)
         return 0
 
     async def _read_first_timestamp(self, number: int, first: int, end: int) -> float:

@@ -22,10 +22,10 @@ from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views import rewriting
 from fluvial.deployment.changes.views.dead_letters import WatchedRecords, find_redriven_offsets
 from fluvial.deployment.changes.views.deletions import require_fitting_deletions
+from fluvial.deployment.changes.views.deployed_tables import DeployedPartition
 from fluvial.deployment.changes.views.edits.conversion import RowConversion
 from fluvial.deployment.changes.views.edits.counts import EditCounts, count_conversion, count_differences
 from fluvial.deployment.changes.views.edits.replay import EditReplay, record_edit
-from fluvial.deployment.changes.views.former_tables import FormerPartition
 from fluvial.deployment.changes.views.table_inputs import PartitionInput, TableInputs
 from fluvial.errors import LostFileError
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
@@ -70,7 +70,7 @@ class TableRows:
     ) -> None:
         self._inputs = inputs
         self._recipe = inputs.recipe
-        self._former = inputs.former
+        self._deployed = inputs.deployed
         self._step = inputs.recipe.step
         self._plan = replace(plan, steps=(self._step,))
         self._generation = generation
@@ -82,13 +82,15 @@ class TableRows:
 
     @cached_property
     def unedited(self) -> list[StoredTable]:
-        """The partitions under the former declaration, with all acknowledged records."""
-        tables = list(map(self._former.open_unedited, self._former.partitions))
-        # The former schema of a topic that is declared in Python is not known.
-        if not self._inputs.has_former_log or SQL_TABLE not in self._inputs.schema:
+        """The partitions under the previous declaration, with all acknowledged records."""
+        tables = list(map(self._deployed.open_unedited, self._deployed.partitions))
+        # The previous schema of a topic that is declared in Python is not known.
+        if not self._inputs.has_same_log or SQL_TABLE not in self._inputs.schema:
             return tables
-        for table, former, end in zip(tables, self._former.partitions, self._former.log.end_offsets, strict=False):
-            first = max(former.next_offset, self._inputs.available_offsets[former.number])
+        for table, deployed, end in zip(
+            tables, self._deployed.partitions, self._deployed.log.end_offsets, strict=False
+        ):
+            first = max(deployed.next_offset, self._inputs.available_offsets[deployed.number])
             if first < end:
                 stage = self._open_unedited_stage(TablePartition(table, first))
                 asyncio.run(self._process(stage, end, LogListener()))
@@ -96,20 +98,20 @@ class TableRows:
 
     def count_conversion(self) -> EditCounts:
         """Return what the edit does to each row by itself."""
-        if not self._former.edit.may_lose_values:
+        if not self._deployed.edit.may_lose_values:
             return EditCounts()
-        return count_conversion(self._former.edit, self.unedited, self._new_table(0, TableHistory()))
+        return count_conversion(self._deployed.edit, self.unedited, self._new_table(0, TableHistory()))
 
     @property
     def may_displace_rows(self) -> bool:
         """Whether the result may be other than the converted rows, because of this edit or an earlier one."""
         rereads_edited_log = self._recipe.rereads and self._is_edited
-        undoes_deletions = bool(self._former.undone_statements)
-        return rereads_edited_log or undoes_deletions or (self._recipe.converts and self._former.edit.changes_keys)
+        undoes_deletions = bool(self._deployed.undone_statements)
+        return rereads_edited_log or undoes_deletions or (self._recipe.converts and self._deployed.edit.changes_keys)
 
     def add_differences(self, counts: EditCounts, tables: Sequence[StoredTable]) -> EditCounts:
         """Return the counts of the conversion with all other differences of the rebuilt partitions."""
-        displaced_rows, new_rows = count_differences(self._former.edit, self.unedited, tables)
+        displaced_rows, new_rows = count_differences(self._deployed.edit, self.unedited, tables)
         rows = sum(table.count_rows() for table in self.unedited)
         return replace(counts, rows=rows, displaced_rows=displaced_rows, new_rows=new_rows)
 
@@ -124,7 +126,7 @@ class TableRows:
         """The recorded edits of the table, and then the present one."""
         edits = self._inputs.last_rebuild.edits
         if self._recipe.converts and SQL_TABLE in self._inputs.schema:
-            return *edits, record_edit(self._former.edit, self._former.origin_log.end_offsets, self._generation)
+            return *edits, record_edit(self._deployed.edit, self._deployed.origin_log.end_offsets, self._generation)
         return edits
 
     def preview(self) -> list[StoredTable]:
@@ -132,36 +134,36 @@ class TableRows:
         tables = [partition.table for partition in self.fill_all(lambda _: LogListener())]
         return self.redistribute(tables, len(tables))[0] if self._recipe.redistributes else tables
 
-    def fill_all(self, listen: Callable[[FormerPartition], LogListener]) -> list[TablePartition]:
-        """Return all former partitions; see `fill`."""
-        return [self.fill(source, listen(source.former)) for source in self._inputs.partitions]
+    def fill_all(self, listen: Callable[[DeployedPartition], LogListener]) -> list[TablePartition]:
+        """Return all previous partitions; see `fill`."""
+        return [self.fill(source, listen(source.deployed)) for source in self._inputs.partitions]
 
     def fill(self, source: PartitionInput, listener: LogListener) -> TablePartition:
-        """Return a former partition under the declared rules, with the records that workers will not read."""
+        """Return a previous partition under the declared rules, with the records that workers will not read."""
         invalid_ids: list[I64] = []
         partition = self._keep_rows(source, invalid_ids)
-        if self._recipe.is_rebuilt and self._inputs.has_former_log:
+        if self._recipe.is_rebuilt and self._inputs.has_same_log:
             partition = self.read_log(partition, self._choose_end(source, listener), listener)
         erase_events(partition.table, invalid_ids)
         return partition
 
     def _choose_end(self, source: PartitionInput, listener: LogListener) -> int:
-        former = source.former
-        log = self._former.log
-        end = log.end_offsets[former.number]
+        deployed = source.deployed
+        log = self._deployed.log
+        end = log.end_offsets[deployed.number]
         # Workers only know the present declaration and the present partitions.
-        is_read_otherwise = self._is_edited or self._former.is_undone or self._inputs.last_rebuild.undone_deletions
+        is_read_otherwise = self._is_edited or self._deployed.is_undone or self._inputs.last_rebuild.undone_deletions
         # They also know nothing of earlier dead letters.
         has_letters = listener.watched is not None and listener.watched.records
         if not (is_read_otherwise or has_letters or self._recipe.redistributes) and self._recipe.log == "same":
-            read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
-            end = min(max(read_offset, log.first_offsets[former.number]), end)
+            read_offset = max(deployed.next_offset, self._deployed.find_read_offset(deployed.number))
+            end = min(max(read_offset, log.first_offsets[deployed.number]), end)
         return end
 
     def read_log(self, partition: TablePartition, end: int, listener: LogListener) -> TablePartition:
         """Apply the records before an offset, each as the table was declared when it was written."""
         table = partition.table
-        replay = EditReplay(self._step.table, self.edits, self._former.workspace)
+        replay = EditReplay(self._step.table, self.edits, self._deployed.workspace)
         for number, edit in enumerate(self.edits):
             edit_offset = min(dict(enumerate(edit.end_offsets)).get(table.partition, 0), end)
             if partition.next_offset < edit_offset:
@@ -193,22 +195,22 @@ class TableRows:
 
     def _keep_rows(self, source: PartitionInput, invalid_ids: list[I64]) -> TablePartition:
         """Invalid events with an identity are only listed, so that their repetitions in the log are still recognized."""
-        former = source.former
-        table = self._new_table(former.number, source.history)
-        if former.number >= self._former.partition_count:  # it must refuse the repetitions of expired events too
-            horizon_ms = max(partition.history.horizon_ms for partition in self._former.partitions)
+        deployed = source.deployed
+        table = self._new_table(deployed.number, source.history)
+        if deployed.number >= self._deployed.partition_count:  # it must refuse the repetitions of expired events too
+            horizon_ms = max(partition.history.horizon_ms for partition in self._deployed.partitions)
             table.history = replace(table.history, horizon_ms=horizon_ms)
         if not source.history.periods:
             return TablePartition(table, source.first_offset)
-        stored = self._former.open_unedited(former) if self._recipe.converts else self._former.open(former)
+        stored = self._deployed.open_unedited(deployed) if self._recipe.converts else self._deployed.open(deployed)
         if not self._recipe.rereads and not self._recipe.converts:
             stored.history = table.history
             return TablePartition(stored, source.first_offset)
-        self._report(ProgressUpdate(self._step.name, f"copying the rows of partition {former.number}"))
+        self._report(ProgressUpdate(self._step.name, f"copying the rows of partition {deployed.number}"))
         if stored.declared.primary_key:
-            rewriting.copy_versions(stored, table, self._former.edit.cleared_names)
+            rewriting.copy_versions(stored, table, self._deployed.edit.cleared_names)
             return TablePartition(table, source.first_offset)
-        conversion = RowConversion.between(stored, table, self._former.edit.cleared_names)
+        conversion = RowConversion.between(stored, table, self._deployed.edit.cleared_names)
 
         def convert(rows: pa.Table) -> pa.Table:
             if not table.declared.identity:
@@ -219,8 +221,8 @@ class TableRows:
             return converted.rows
 
         events = map(convert, self._read_events(stored, table))
-        next_offset = rewriting.copy_events_before(events, table, source.first_offset, former.next_offset)
-        if (safe_offset := self._inputs.skip_deletions(former, next_offset)) > next_offset:
+        next_offset = rewriting.copy_events_before(events, table, source.first_offset, deployed.next_offset)
+        if (safe_offset := self._inputs.skip_deletions(deployed, next_offset)) > next_offset:
             return self._keep_rows(replace(source, first_offset=safe_offset), invalid_ids)
         return TablePartition(table, next_offset)
 
@@ -235,7 +237,7 @@ class TableRows:
                 target.history = target.history.with_missing(run.rows)
 
     def _new_table(self, number: int, history: TableHistory) -> StoredTable:
-        table = open_table(self._step.table, self._former.workspace, number)
+        table = open_table(self._step.table, self._deployed.workspace, number)
         table.reset(history)
         return table
 
@@ -247,7 +249,7 @@ class TableRows:
         name = self._step.name
         kafka = self._inputs.settings.kafka
         skipped = dict(read_skipped_by_views(kafka, [self._plan.origin_topic], {name: self._generation})[name])
-        if self._recipe.is_rebuilt and self._inputs.has_former_origin:
+        if self._recipe.is_rebuilt and self._inputs.has_same_origin:
             for place, offsets in find_redriven_offsets(self._inputs).items():
                 skipped[place] = np.union1d(skipped.get(place, offsets), offsets)
         return {name: skipped}
@@ -265,25 +267,25 @@ class TableRows:
         """Return a stage that reads records as workers do before the change."""
         stage = self._open_stage(partition, partition.table.declared)
         [operator] = stage.operators_of(TableOperator)
-        operator.undone_statements = set(operator.undone_statements).difference(self._former.undone_statements)
+        operator.undone_statements = set(operator.undone_statements).difference(self._deployed.undone_statements)
         return stage
 
-    def _open_stage(self, partition: TablePartition, former: SqlTable | None = None) -> PartitionStage:
-        """Return a stage that continues a partition. It decodes records with the present declaration, or a former one."""
+    def _open_stage(self, partition: TablePartition, deployed: SqlTable | None = None) -> PartitionStage:
+        """Return a stage that continues a partition. It decodes records with the present declaration, or a previous one."""
         plan = self._plan
         settings = self._inputs.settings.worker
         schema: Mapping[str, Any] = self._inputs.schema
-        if former is not None:
-            schema = table_schema(former)
-            plan = replace(plan, event_time=table_topic(former).event_time)
-        if former is not None or self._former.is_undone:
+        if deployed is not None:
+            schema = table_schema(deployed)
+            plan = replace(plan, event_time=table_topic(deployed).event_time)
+        if deployed is not None or self._deployed.is_undone:
             # Too many dead letters may be the very reason for the edit.
             settings = settings.model_copy(update={"dead_letter_ratio": float("inf"), "dead_letter_run": sys.maxsize})
         factory = StageFactory(
             settings,
             {plan.topic: plan},
             {plan.topic: Decoder(schema, self._inputs.registry)},
-            {plan.topic: len(self._former.log.end_offsets)},
+            {plan.topic: len(self._deployed.log.end_offsets)},
             DeploymentRecord(settings.generation),
             skipped_by_views=self.erased_offsets,
             passed=PassedRanges(self._inputs.settings.kafka),

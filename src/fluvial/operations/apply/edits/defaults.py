@@ -47,12 +47,12 @@ def list_replaced_defaults(edit: TableEdit, earlier_edits: Sequence[RecordedEdit
 
 
 def describe_replaced_defaults(columns: Sequence[ReplacedDefaults], partitions: Sequence[StoredTable]) -> Iterator[str]:
-    """Yield a loss for each column in which a row has a former default. Blocking: it reads all rows."""
+    """Yield a loss for each column in which a row has a previous default. Blocking: it reads all rows."""
     for column in columns:
         if count := sum(column.count_matches(rows) for table in partitions for rows in table.scan()):
             affected_rows = f"up to {count_of(count, 'stored row')}, if their source records lack it"
             remedy = "--keep-copies leaves them as they are"
-            yield f"the former default of {column.declared_name} in {affected_rows}. {remedy}"
+            yield f"the previous default of {column.declared_name} in {affected_rows}. {remedy}"
 
 
 def _cast_default(column: SqlColumn, sql_type: str) -> pa.ChunkedArray:

@@ -1,4 +1,4 @@
-"""After the rebuild of a view, delete the rows that it has not written again."""
+"""Deletes or republishes the rows that a view's table has from before its rebuild."""
 
 from collections.abc import Callable, Iterable
 

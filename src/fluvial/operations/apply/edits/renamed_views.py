@@ -1,7 +1,7 @@
-"""Gives a plan the names that its columns had before an edit. Pure.
+"""Gives a plan the names that its columns had before an edit. It contacts no server.
 
-Nodes number their columns, so only scans and results have names. If the plan with the former names has the deployed digest,
-the edit has changed nothing else, and the view can continue its state.
+Nodes number their columns, so only scans and results have names. If the plan with the old names has the deployed digest, the
+edit has changed nothing else, and the view can continue its state.
 """
 
 from collections.abc import Collection, Mapping
@@ -14,25 +14,25 @@ from fluvial.stream_apps.declare.sql.definitions import View
 from fluvial.stream_apps.plan.views.nodes import Fold, Node, Scan, ViewScan
 from fluvial.stream_apps.plan.views.planned import OtherPlans, PlannedView
 
-# By the name of a table or view, the former names of its renamed columns, by their new ones.
-FormerNames = Mapping[str, Mapping[str, str]]
+# By the name of a table or view, the previous names of its renamed columns, by their new ones.
+OldNames = Mapping[str, Mapping[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
 class Renames:
-    """All renames of an edit."""
+    """The old names of all columns that an edit renames, for tables and for views."""
 
-    of_tables: FormerNames
-    of_views: FormerNames
+    of_tables: OldNames
+    of_views: OldNames
 
     def find_version(self, view: PlannedView, digests: Collection[str]) -> PlannedView | None:
-        """Return the plan of a view that had some digests before the renames; None if none has, or they don't concern it."""
+        """Return the plan of a view that had some digests before the renames; None if none had, or nothing concerns it."""
         if not any(map(self.of_tables.get, view.tables)) and not any(self.of_views.get(one.name) for one in view.parts):
             return None
         return next((plan for plan in view.list_deployable_plans() if all(map(self.undo(plan).matches, digests))), None)
 
     def undo(self, view: PlannedView) -> PlannedView:
-        """Return one plan of a view with the former names."""
+        """Return one plan of a view with the previous names."""
         return _PlanRenaming(self).rename_view(view)
 
     def rename_frozen_rows(self, view_name: str, rebuild: ViewRebuild) -> ViewRebuild:

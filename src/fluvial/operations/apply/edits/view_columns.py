@@ -27,41 +27,41 @@ from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
 from fluvial.stream_apps.views.storage.changes import with_columns
 
 # It appears in plans, which say what such a column loses.
-_REPLACED_SUFFIX = " (the former one)"
+_REPLACED_SUFFIX = " (the previous one)"
 
 
 @dataclass(frozen=True)
 class ViewEdit:
-    """A view, and the ``former`` layout that its table still has."""
+    """A view, and the ``deployed`` layout that its table still has."""
 
     view: PlannedView
-    former: ViewLayout
+    deployed: ViewLayout
 
     @classmethod
     def find(cls, view: PlannedView, stored: KeyspaceReader) -> Self | None:
         """Return None if there is no table of a view, or if an interrupted `fluvial apply` has begun to drop its columns."""
-        former = stored.layout_of(view.name)
-        if former is None or not stored.has_columns(view.name, former.cql_types):
+        deployed = stored.layout_of(view.name)
+        if deployed is None or not stored.has_columns(view.name, deployed.cql_types):
             return None
-        return cls(view, former)
+        return cls(view, deployed)
 
     @cached_property
     def new_names(self) -> dict[str, str]:
-        """The names of the columns that this edit renames, by their former names."""
-        former_columns = dict(self.former.columns)
+        """The names of the columns that this edit renames, by their previous names."""
+        old_columns = dict(self.deployed.columns)
         new_names = resolve_renames(self.view.declared.renames, [column.name for column in self.view.columns])
-        return {old: new for old, new in new_names.items() if old in former_columns and self._is_oldest(old, new_names)}
+        return {old: new for old, new in new_names.items() if old in old_columns and self._is_oldest(old, new_names)}
 
     def _is_oldest(self, name: str, new_names: Mapping[str, str]) -> bool:
         """Return whether the table has none of the names that a column had before this one."""
-        names = [old for old, new in new_names.items() if new == new_names[name] and old in dict(self.former.columns)]
+        names = [old for old, new in new_names.items() if new == new_names[name] and old in dict(self.deployed.columns)]
         return name == names[-1]
 
     @cached_property
     def renamed(self) -> ViewLayout:
-        """The former layout with the new names. A dropped column whose name another one takes gets a suffix."""
+        """The previous layout with the new names. A dropped column whose name another one takes gets a suffix."""
         replaced_names = {name: name + _REPLACED_SUFFIX for name in self.new_names.values()}
-        return rename_layout(self.former, replaced_names | self.new_names)
+        return rename_layout(self.deployed, replaced_names | self.new_names)
 
     @property
     def dropped_types(self) -> dict[str, str]:
@@ -86,8 +86,8 @@ class ViewEdit:
     @property
     def retyped_names(self) -> list[str]:
         """The columns that get another SQL type."""
-        former_types = dict(self.renamed.columns)
-        return [name for name, kind in self.view.layout.columns if former_types.get(name, kind) != kind]
+        old_types = dict(self.renamed.columns)
+        return [name for name, kind in self.view.layout.columns if old_types.get(name, kind) != kind]
 
     @property
     def converts_rows(self) -> bool:
@@ -114,8 +114,8 @@ class ViewEdit:
         return TableChange(added=added, dropped=tuple(self.dropped_types))
 
     def read_values(self, cells: pa.Table) -> pa.Table:
-        """Return the exact values of former rows, with the new names."""
-        return restore_rows(self.former, cells).rename_columns([name for name, _ in self.renamed.columns])
+        """Return the exact values of previous rows, with the new names."""
+        return restore_rows(self.deployed, cells).rename_columns([name for name, _ in self.renamed.columns])
 
     def find_frozen(self, values: pa.Table, frozen: FrozenRows | None) -> Mask | None:
         """Return which of these rows the rebuild does not compute; None if they lack the time that decides that."""
@@ -129,7 +129,7 @@ class ViewEdit:
         return cast_values(values[name], dict(self.renamed.columns)[name], dict(self.view.layout.columns)[name])
 
     def convert_values(self, cells: pa.Table) -> pa.Table:
-        """Return the values of former rows with the new names, types and columns."""
+        """Return the values of previous rows with the new names, types and columns."""
         values = self.read_values(cells)
         columns = {name: self.cast_column(values, name)[0] for name in self.retyped_names}
         values = with_columns(values, columns)
@@ -142,7 +142,7 @@ class ViewEdit:
         return with_columns(values, columns)
 
     def convert_cells(self, cells: pa.Table) -> pa.Table:
-        """Return former rows as rows of the new table. It needs `converts_rows`."""
+        """Return previous rows as rows of the new table. It needs `converts_rows`."""
         layout = self.view.layout
         places = {PLACE: cells[PLACE]} if layout.placed_columns else {}
         new_cells = store_rows(
@@ -150,9 +150,9 @@ class ViewEdit:
         )
         if not self._has_same_key:
             return with_columns(new_cells, {PARTITION: cells[PARTITION]})
-        # With the former primary key, including the partition, each row replaces its former version.
-        former_key = cells.select([*self.former.partition_key, *self.former.clustering]).columns
-        return with_columns(new_cells, dict(zip((*layout.partition_key, *layout.clustering), former_key, strict=True)))
+        # With the previous primary key, including the partition, each row replaces its previous version.
+        old_key = cells.select([*self.deployed.partition_key, *self.deployed.clustering]).columns
+        return with_columns(new_cells, dict(zip((*layout.partition_key, *layout.clustering), old_key, strict=True)))
 
 
 def rename_layout(layout: ViewLayout, new_names: Mapping[str, str]) -> ViewLayout:
@@ -182,10 +182,10 @@ async def publish_converted_rows(
     if edit is None or not edit.converts_rows:
         return
     async with open_publisher(kafka) as publisher:
-        for former_cells in stored.scan_view(view.name, edit.former.cql_types):
-            is_frozen = edit.find_frozen(edit.read_values(former_cells), deployment.view_rebuild(view.name).frozen_rows)
+        for old_cells in stored.scan_view(view.name, edit.deployed.cql_types):
+            is_frozen = edit.find_frozen(edit.read_values(old_cells), deployment.view_rebuild(view.name).frozen_rows)
             if is_frozen is None or not is_frozen.any():
                 continue
-            cells = edit.convert_cells(former_cells.filter(is_frozen))
+            cells = edit.convert_cells(old_cells.filter(is_frozen))
             cells = cells.filter(~find_expired(view.layout, cells, kafka.clients.now_ms()))
             await publish_frozen_rows(publisher, encoder, view, cells, deployment.generation(view.name))

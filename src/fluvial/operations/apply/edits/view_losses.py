@@ -35,7 +35,7 @@ def describe_replacement(row_count: int) -> str:
 
 
 class RowRange(NamedTuple):
-    """The rows that are ``among`` some old ones, but ``after`` even older ones. None is no limit."""
+    """The rows that are ``among`` some old rows, but come ``after`` even older ones. None means that there is no limit."""
 
     after: FrozenRows | None
     among: FrozenRows | None
@@ -43,7 +43,7 @@ class RowRange(NamedTuple):
 
 @dataclass(slots=True)
 class _Counts:
-    """The counters are by column. Only frozen rows can have altered values, because the others are computed again."""
+    """The numbers of affected values, by column. Only frozen rows can have altered ones: the others are computed again."""
 
     frozen_rows: int = 0
     expiring_rows: int = 0
@@ -57,7 +57,7 @@ class _Counts:
 
 
 class ViewLosses:
-    """Blocking: it reads the whole table once, if there is anything to count."""
+    """Counts what an edit does to the rows of a view. It blocks while it reads the whole table, which happens at most once."""
 
     def __init__(
         self, edit: ViewEdit, frozen: FrozenRows | None, ranges: Set[RowRange], stored: KeyspaceReader, now_ms: int
@@ -117,8 +117,8 @@ class ViewLosses:
 
     @property
     def _shortens_retention(self) -> bool:
-        former = self._edit.renamed
-        was_as_short = former.time == self._layout.time and 0 < former.retention_ms <= self._layout.retention_ms
+        deployed = self._edit.renamed
+        was_as_short = deployed.time == self._layout.time and 0 < deployed.retention_ms <= self._layout.retention_ms
         return bool(self._layout.retention_ms and self._layout.time) and not was_as_short
 
     @property
@@ -129,7 +129,7 @@ class ViewLosses:
     @cached_property
     def _counts(self) -> _Counts:
         counts = _Counts()
-        for cells in self._stored.scan_view(self._layout.name, self._edit.former.cql_types):
+        for cells in self._stored.scan_view(self._layout.name, self._edit.deployed.cql_types):
             self._count_rows(self._edit.read_values(cells), counts)
         return counts
 

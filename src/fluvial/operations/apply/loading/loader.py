@@ -83,7 +83,7 @@ class StateLoader:
         title: what the progress of a command calls that state.
         views: those that can continue, with the plans of that state.
         obstacles: why each of the others cannot. The text follows "because".
-        former_tables: the declarations of that state, for the tables that have been edited since, by name.
+        deployed_tables: the declarations of that state, for the tables that have been edited since, by name.
         tables: after `load`, the partitions of their tables, by name.
         is_divided: whether `divide` has moved the stages, so that they are no longer those of the ``tables``.
         later_erasures: the marks that its views have yet to get, by table.
@@ -100,7 +100,7 @@ class StateLoader:
         self.title = title
         self.views = {view.name: view for view in views}
         self.obstacles: dict[str, str] = {}
-        self.former_tables: dict[str, SqlTable] = {}
+        self.deployed_tables: dict[str, SqlTable] = {}
         self.tables = defaultdict[str, list[ReplayedPartition]](list)
         self.is_divided = False
         self.later_erasures: dict[str, list[ErasureMark]] = {}
@@ -162,7 +162,7 @@ class StateLoader:
         plans = select_plans(self._catalog, self.views.values())
         plans = {topic: _with_views(plan, self.views) for topic, plan in plans.items()}
         schemas = {topic: self._catalog.schema_of(topic) for topic in plans}
-        for table in (replace(one, division=self._catalog.division) for one in self.former_tables.values()):
+        for table in (replace(one, division=self._catalog.division) for one in self.deployed_tables.values()):
             if table.task_topic in plans:
                 plans[table.task_topic] = _with_table(plans[table.task_topic], table)
                 schemas[table.task_topic] = table_schema(table)

@@ -132,14 +132,14 @@ class ContinuedRows:
         self._entries[view.name] = [Segment(self._workspace, serialize_rows(part)) for part in kept_parts if len(part)]
         self._changes[view.name].clear()
 
-    def convert(self, former: PlannedView, view: PlannedView, convert_cells: Callable[[pa.Table], pa.Table]) -> None:
+    def convert(self, deployed: PlannedView, view: PlannedView, convert_cells: Callable[[pa.Table], pa.Table]) -> None:
         """Give the present rows of a settled view another layout, unless its nodes list them."""
 
         def convert_entries(entries: pa.Table) -> pa.Table:
-            cells = convert_cells(entries.select(list(former.layout.cql_types)))
+            cells = convert_cells(entries.select(list(deployed.layout.cql_types)))
             return convert_scanned_rows(view.layout, cells.append_column(VERSION, entries[VERSION]))
 
-        self._rewrite(former, convert_entries)
+        self._rewrite(deployed, convert_entries)
 
     def _merge_changes(self, view: PlannedView) -> None:
         with open_merge(self._settings) as merge:

@@ -64,7 +64,7 @@ class SnapshotViews:
         ]
         self.loader = StateLoader(settings, catalog, views, ContinuedRows(settings, snapshot.saved_views), "snapshot")
         for name, edit in edits.items():
-            self.loader.former_tables[name] = _add_later_names(edit.former, self.renames.of_tables.get(name, {}))
+            self.loader.deployed_tables[name] = _add_later_names(edit.deployed, self.renames.of_tables.get(name, {}))
         self.loader.exclude(self._find_obstacles)
 
     def count_partitions(self) -> dict[str, int]:
@@ -167,7 +167,7 @@ class SnapshotViews:
         snapshot = self.snapshot
         if snapshot.summary.tail_gap:
             yield f"the snapshot lacks the records that were in flight: {snapshot.summary.tail_gap}"
-        unknown_tables = view.tables.keys() - self.loader.former_tables.keys()
+        unknown_tables = view.tables.keys() - self.loader.deployed_tables.keys()
         for name in sorted(self._edited & {f"view {view.name}", *(f"table {table}" for table in unknown_tables)}):
             yield f"the snapshot has another declaration of {name}"
         if view.name not in self.digests:
@@ -187,9 +187,9 @@ class SnapshotViews:
             yield "the snapshot has its rows with other columns or options"
 
 
-def _add_later_names(table: SqlTable, former_names: Mapping[str, str]) -> SqlTable:
-    """Return a former table that understands the later records, deletions and erasures."""
-    later_names = {old: (new,) for new, old in former_names.items()}
+def _add_later_names(table: SqlTable, old_names: Mapping[str, str]) -> SqlTable:
+    """Return a previous table that understands the later records, deletions and erasures."""
+    later_names = {old: (new,) for new, old in old_names.items()}
     columns = (replace(one, old_names=later_names.get(one.name, ()) + one.old_names) for one in table.columns)
     return replace(table, columns=tuple(columns))
 

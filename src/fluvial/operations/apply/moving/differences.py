@@ -31,10 +31,10 @@ def read_difference(before: Store, after: Store, ignored: Sequence[str] = ()) ->
 
     An update can move a row to any other key.
     """
-    former_pages, later_pages = _drop_common_pages(list_pages(before.runs), list_pages(after.runs))
+    old_pages, later_pages = _drop_common_pages(list_pages(before.runs), list_pages(after.runs))
     additions = []
-    for keys in divide_keys([*former_pages, *later_pages], SEGMENT_BYTES):
-        undone = _invert(merge_range(former_pages, keys, after.empty))
+    for keys in divide_keys([*old_pages, *later_pages], SEGMENT_BYTES):
+        undone = _invert(merge_range(old_pages, keys, after.empty))
         versions = pa.concat_tables([undone, merge_range(later_pages, keys, after.empty)])
         changes = drop_unchanged(consolidate(versions.drop_columns(list(ignored))))
         is_added = numbers_of(changes, SIGN) == ADDED
@@ -57,16 +57,16 @@ def divide_rows(rows: pa.Table, numbers: I64) -> Iterator[tuple[int, pa.Table]]:
         yield number, take_rows(rows, np.flatnonzero(numbers == number))
 
 
-def _drop_common_pages(former: list[Page], later: list[Page]) -> tuple[list[Page], list[Page]]:
-    if any(page.removals for page in (*former, *later)):
+def _drop_common_pages(old: list[Page], later: list[Page]) -> tuple[list[Page], list[Page]]:
+    if any(page.removals for page in (*old, *later)):
         # The changes of a key only make sense without gaps.
-        are_equal = (_identify(one) == _identify(other) for one, other in zip(former, later, strict=False))
+        are_equal = (_identify(one) == _identify(other) for one, other in zip(old, later, strict=False))
         count = sum(takewhile(bool, are_equal))
-        return former[count:], later[count:]
-    common = set(map(_identify, former)) & set(map(_identify, later))
-    only_former = [page for page in former if _identify(page) not in common]
+        return old[count:], later[count:]
+    common = set(map(_identify, old)) & set(map(_identify, later))
+    only_old = [page for page in old if _identify(page) not in common]
     only_later = [page for page in later if _identify(page) not in common]
-    return only_former, only_later
+    return only_old, only_later
 
 
 def _identify(page: Page) -> Hashable:

@@ -53,11 +53,11 @@ def _change_table(settler: Settler, stage: PartitionStage, target: StoredTable) 
     # An edit may have converted the other columns in every row.
     views = (operator.view for operator in stage.operators_of(ViewOperator))
     read_columns = {name for view in views for name in view.fields_of(target.declared.name)}
-    target = _with_former_names(target, table, read_columns)
-    former = target.store.fork()  # for its columns
-    former.restore(arrays_of(table.store.state()))
+    target = _with_old_names(target, table, read_columns)
+    old = target.store.fork()  # for its columns
+    old.restore(arrays_of(table.store.state()))
     unread_columns = [name for name in target.history.types if name not in read_columns]
-    differences = read_difference(former, target.store, unread_columns)
+    differences = read_difference(old, target.store, unread_columns)
     if isinstance(table, ChangingTable):
         for changes in differences:
             yield table.select_visible(table.write_versions(match_names(changes, table.store.schema)))
@@ -82,13 +82,13 @@ def _change_table(settler: Settler, stage: PartitionStage, target: StoredTable) 
         yield table.store.write(match_names(new_events, table.store.schema)).sort_by(ID)
 
 
-def _with_former_names(target: StoredTable, former: StoredTable, read_columns: Set[str]) -> StoredTable:
-    """Return the rows of a target with the columns of a former table, if any that the views read are renamed."""
+def _with_old_names(target: StoredTable, old: StoredTable, read_columns: Set[str]) -> StoredTable:
+    """Return the rows of a target with the columns of a previous table, if any that the views read are renamed."""
     new_names = {name: target.declared.new_names.get(name, name) for name in read_columns}
     if all(name == new_name for name, new_name in new_names.items()):
         return target
-    copy = former.fork()
-    copy.reset(former.history)
+    copy = old.fork()
+    copy.reset(old.history)
     for run in target.store.runs:
         rows = pa.concat_tables(page.open() for page in run.pages)
         columns = {name: rows[name] for name in rows.schema.names if name not in target.history.types}

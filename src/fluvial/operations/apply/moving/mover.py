@@ -99,9 +99,9 @@ class StateMover:
             stage.join_views()
             obstacles += list_stage_obstacles(stage)
         old = _Operators(old_stages)
-        former_plans = {(name, view.digest, view.outputs) for name, view in old.plans.items()}
+        old_plans = {(name, view.digest, view.outputs) for name, view in old.plans.items()}
         plans = {(view.name, view.digest, view.outputs) for plan in self.factory.plans.values() for view in plan.views}
-        for name, _, _ in sorted(former_plans ^ plans):
+        for name, _, _ in sorted(old_plans ^ plans):
             obstacles.append(f"view {name} is being added, changed or removed; let `fluvial apply` finish that first")
         for name in old.plans:
             obstacles += (obstacle for part in old.list_parts(name) for obstacle in list_part_obstacles(part))
@@ -216,11 +216,11 @@ class StateMover:
         self, old: _Operators, draft: _Draft, view_name: str, parts: tuple[Part, Part], *, is_settled: bool
     ) -> None:
         source, target = parts
-        for place, former in source.runners.items():
-            logical_partitions = former[0].logical_partitions or LogicalPartitions(len(former))
-            if former[0].logical_partitions is None and place in self._placements:
-                logical_partitions = LogicalPartitions(len(former), self._placements[place].partitioner)
-            slowest = min(former, key=lambda runner: runner.input.finished_epoch)
+        for place, replaced in source.runners.items():
+            logical_partitions = replaced[0].logical_partitions or LogicalPartitions(len(replaced))
+            if replaced[0].logical_partitions is None and place in self._placements:
+                logical_partitions = LogicalPartitions(len(replaced), self._placements[place].partitioner)
+            slowest = min(replaced, key=lambda runner: runner.input.finished_epoch)
             for runner in target.runners[place]:
                 runner.set_logical_partitions(logical_partitions)
                 runner.input.continue_after([slowest.input])  # the frontiers need its clock
@@ -257,7 +257,7 @@ def _restart_view(old: _Operators, new: _Operators, name: str, parts: Mapping[st
 
 
 def _copy_counts(old: _Operators, new: _Operators, task_counts: Mapping[str, int]) -> None:
-    """Add the ledger of each former partition to that of its heir."""
+    """Add the ledger of each previous partition to that of its heir."""
     topics = {
         topic: new.plans[name].topics[place] for name, view in old.plans.items() for place, topic in view.topics.items()
     }
@@ -273,12 +273,12 @@ def _add_counts(source: PartitionStage, heir: PartitionStage) -> None:
     heir.ticks += source.ticks
     heir.dead_lettered += source.dead_lettered
     heir.skipped += source.skipped
-    former_branches = {branch.step.name: branch for branch in source.branches}
+    old_branches = {branch.step.name: branch for branch in source.branches}
     for branch in heir.branches:
-        former = former_branches[branch.step.name]
-        branch.records += former.records
-        branch.moved += former.records
-        branch.dead_lettered += former.dead_lettered
-        branch.skipped += former.skipped
-        if isinstance(branch.operator, ViewOperator) and isinstance(former.operator, ViewOperator):
-            branch.operator.counts += former.operator.counts
+        old = old_branches[branch.step.name]
+        branch.records += old.records
+        branch.moved += old.records
+        branch.dead_lettered += old.dead_lettered
+        branch.skipped += old.skipped
+        if isinstance(branch.operator, ViewOperator) and isinstance(old.operator, ViewOperator):
+            branch.operator.counts += old.operator.counts

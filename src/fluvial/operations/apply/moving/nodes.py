@@ -4,7 +4,7 @@ a gathered node                     its rows follow their keys. All tasks get a 
 a clock filter, or a map            what it has stored for a row follows that row
 a partial node                      is computed again; see `partials`
 an exact merge of partial totals    too, which leaves its output as it was
-any other reader of partial rows    is gathered, and exchanges the former rows for the new ones in its first epoch
+any other reader of partial rows    is gathered, and exchanges the previous rows for the new ones in its first epoch
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -315,22 +315,22 @@ class PartMove:
             self._computed.discard(number)
 
     def _check_merge(self, old: Part, number: int) -> None:
-        """Its readers have the former groups, so these must have followed from the stored rows too."""
-        former_groups = 0
+        """Its readers have the previous groups, so these must have followed from the stored rows too."""
+        old_groups = 0
         for partition in range(len(old.list_hosts(number))):
             runner = old.fork_runner(number, partition)
             runner.expire(old.frontiers)
-            former_groups += runner.stores[-1].count_rows()
+            old_groups += runner.stores[-1].count_rows()
         groups = sum(runner.stores[-1].count_rows() for runner in self.new.list_runners(number))
-        if groups != former_groups:
+        if groups != old_groups:
             name = old.view.name
             raise MoveError(
-                f"cannot move view {name}: it has {former_groups:,} totals, but its stored input gives {groups:,}",
+                f"cannot move view {name}: it has {old_groups:,} totals, but its stored input gives {groups:,}",
                 hint=f"run `fluvial apply --rebuild {name}` before the resize",
             )
 
     def _exchange_partial_rows(self, old: Part, number: int, bounds: Bounds) -> None:
-        """Queue the removal of the former rows and the addition of the new ones, ahead of all that their senders will send."""
+        """Queue the removal of the previous rows and the addition of the new ones, ahead of all that their senders will send."""
         new = self.new
         for part, sign in ((old, REMOVED), (new, ADDED)):
             for partition, rows in part.read_rows(new.find_input(number)):

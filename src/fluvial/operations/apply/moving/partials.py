@@ -1,7 +1,7 @@
 """Computes the partial results of the new tasks. They cannot be divided: a count does not say whose rows it has counted.
 
 A later removal arrives in the task that has its row then. So each task computes a partial node from the rows that it has got.
-What a former partition has computed from expired rows is left as a remainder. Nothing removes these, so any one task can take it.
+What an old partition has computed from expired rows is left as a remainder. Nothing removes these, so any one task can take it.
 
     partition 0:  count = 9, of the rows a a b       task 0:  remainder 6 + a a = 8       task 1:  b = 1
 """
@@ -187,8 +187,8 @@ class PartialMove:
     def follow(self, previous: Part) -> None:
         """Like `compute`, but only apply what has changed."""
         _copy_states(previous.list_runners(self._number), self._runners)
-        former_frozen = [state.runner for state in previous.list_frozen(self._number)]
-        _copy_states(former_frozen, [state.runner for state in self._new.list_frozen(self._number)])
+        old_frozen = [state.runner for state in previous.list_frozen(self._number)]
+        _copy_states(old_frozen, [state.runner for state in self._new.list_frozen(self._number)])
         self._apply(self._read_input(self._new, previous))
 
     def _apply(self, portions: PlacedRows) -> None:

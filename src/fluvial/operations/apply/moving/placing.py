@@ -24,7 +24,7 @@ class SplitKeysError(MoveError):
 
 
 class KeyPlacement:
-    """The former and the new places of the keys of one table.
+    """The previous and the new places of the keys of one table.
 
     Attributes:
         needs_partitioner: whether the logical partitions of a view follow from the partitioner of the actual producers.
@@ -32,26 +32,26 @@ class KeyPlacement:
         has_split_keys: whether a key may be in several partitions. The moved state of its views is then wrong.
     """
 
-    def __init__(self, table: SqlTable, schema: Mapping[str, Any], former_count: int) -> None:
+    def __init__(self, table: SqlTable, schema: Mapping[str, Any], old_count: int) -> None:
         self.table = table
         self.needs_partitioner = False
         self.allows_split_keys = False
         self.has_split_keys = False
         self._has_misplaced_keys = False
-        self._former_chooser = TaskChooser(table, schema, former_count)
+        self._old_chooser = TaskChooser(table, schema, old_count)
         self._chooser = TaskChooser(table, schema, table.division.tasks)
-        self._former_count = former_count
+        self._old_count = old_count
         self._partitioners: set[str] | None = None
 
     @property
     def partitioner(self) -> str:
-        """A partitioner that explains the former partitions of all keys so far."""
+        """A partitioner that explains the previous partitions of all keys so far."""
         return max(self._partitioners or [MURMUR2])
 
     def choose_tasks(self, rows: pa.Table, partition: int) -> I64:
-        """Return the tasks of rows of a former partition. Raises like `note_split_keys`."""
+        """Return the tasks of rows of a previous partition. Raises like `note_split_keys`."""
         if self.needs_partitioner and not self.has_split_keys:
-            fitting = list_fitting_partitioners(rows[self.table.key], partition, self._former_count)
+            fitting = list_fitting_partitioners(rows[self.table.key], partition, self._old_count)
             self._partitioners = fitting if self._partitioners is None else self._partitioners & fitting
             if not self._partitioners:
                 self.note_split_keys()
@@ -59,7 +59,7 @@ class KeyPlacement:
 
     def may_be_scattered(self, rows: pa.Table, partition: int) -> bool:
         """Return whether these or any earlier rows are not where fluvial's producers would have put them."""
-        self._has_misplaced_keys |= bool((self._former_chooser.for_rows(rows) != partition).any())
+        self._has_misplaced_keys |= bool((self._old_chooser.for_rows(rows) != partition).any())
         return self._has_misplaced_keys
 
     def note_split_keys(self) -> None:

@@ -1,6 +1,6 @@
 """Lets settled views continue in new stages: on other logs, and possibly with other partitions or generations.
 
-A new stage knows no offsets of the former logs. So its receivers, queues, checksums and recipients are right as they are, and it
+A new stage knows no offsets of the old logs. So its receivers, queues, checksums and recipients are right as they are, and it
 only takes over the rest.
 """
 
@@ -22,20 +22,20 @@ def copy_views(stage: PartitionStage, settled: PartitionStage) -> None:
     """Give the views of a new stage the nodes and alerts of the same partition. No file is read."""
     predecessors = {view.name: view for view in settled.operators_of(ViewOperator)}
     for view in stage.operators_of(ViewOperator):
-        for runner, former in zip(view.runners, predecessors[view.name].runners, strict=True):
+        for runner, old in zip(view.runners, predecessors[view.name].runners, strict=True):
             of_log = {name: array for name, array in runner.state().items() if _refers_to_log(name)}
-            digests = _match_digests(former.view, runner.view)
+            digests = _match_digests(old.view, runner.view)
             of_rows = {
                 ".".join(digests.get(word, word) for word in name.split(".")): array
-                for name, array in former.state().items()
+                for name, array in old.state().items()
                 if not _refers_to_log(name)
             }
             runner.restore(arrays_of(of_log | of_rows))
 
 
-def _match_digests(former: PlannedView, view: PlannedView) -> dict[str, str]:
+def _match_digests(old: PlannedView, view: PlannedView) -> dict[str, str]:
     """Return the new digest of each frozen state, which is part of the names of its arrays. A rename changes it."""
-    pairs = zip(list_first_stateful_nodes(former), list_first_stateful_nodes(view), strict=True)
+    pairs = zip(list_first_stateful_nodes(old), list_first_stateful_nodes(view), strict=True)
     return {before.digest: after.digest for before, after in pairs}
 
 
@@ -46,11 +46,11 @@ def _refers_to_log(array_name: str) -> bool:
 def restart_stage(stage: PartitionStage, settled: Iterable[PartitionStage]) -> None:
     """Finish a new stage whose table, nodes and alerts have their rows.
 
-    ``settled`` has all former partitions of its place. It gets the horizons of the first.
+    ``settled`` has all previous partitions of its place. It gets the horizons of the first.
     """
     predecessors = defaultdict[str, list[ViewOperator]](list)
-    for former in settled:
-        for view in former.operators_of(ViewOperator):
+    for old in settled:
+        for view in old.operators_of(ViewOperator):
             predecessors[view.name].append(view)
     for view in stage.operators_of(ViewOperator):
         for table in stage.operators_of(TableOperator):

@@ -20,18 +20,18 @@ from fluvial.stream_apps.views.tables.stored import KEY_TYPES
 
 # In the place of a task: the rows that would tell have expired, or are removed.
 UNKNOWN = -1
-# Takes stored rows and their former partition, and returns their tasks.
+# Takes stored rows and their previous partition, and returns their tasks.
 ChooseTasks = Callable[[pa.Table, int], I64]
 
 
 def find_heir(partition: int, tasks: int) -> int:
-    """Return the task that gets what a former partition has of no particular key."""
+    """Return the task that gets what a previous partition has of no particular key."""
     return partition % tasks
 
 
 @dataclass(frozen=True, slots=True)
 class StoreCopy:
-    """The same rows by former partition and by task. Neither changes any more."""
+    """The same rows by previous partition and by task. Neither changes any more."""
 
     sources: Sequence[Store]
     targets: Sequence[Store]

@@ -72,7 +72,7 @@ class TableMove:
             store.purge()  # the index must not have removals
 
     def finish(self, next_offsets: Sequence[int], origin_offsets: Sequence[int]) -> None:
-        """Let the targets continue on new logs. ``next_offsets`` are the ends of the former ones."""
+        """Let the targets continue on new logs. ``next_offsets`` are the ends of the previous ones."""
         event_base = max(table.number_at(end) for table, end in zip(self.sources, next_offsets, strict=True))
         histories = [table.history for table in self.sources]
         retention_ms = find_accepted_retention(self._placement.table.name, histories, DeploymentRecord(0))

@@ -72,7 +72,7 @@ class CopyPlanner:
         """Return why the copy does not follow from the declaration; nothing if it does."""
         described = self._declared.describe()
         differing = self._history.differing_from(self._declared)
-        reasons = [reason for former in differing for reason in describe_changes(former.describe(), described)]
+        reasons = [reason for deployed in differing for reason in describe_changes(deployed.describe(), described)]
         reasons += [INTERRUPTED] if self._history.is_being_replaced else []
         return list(dict.fromkeys(reasons))
 
@@ -82,7 +82,7 @@ class CopyPlanner:
         differing = self._history.differing_from(self._declared)
         if not differing or not self._has_copy or self._history.is_being_replaced:
             return False
-        if not all(former.differs_only_in_defaults(self._declared) for former in differing):
+        if not all(deployed.differs_only_in_defaults(self._declared) for deployed in differing):
             return False
         schema = self._sources.catalog.schema_of(self._topic.name)
         comparison = self._sources.registry.compare_with_latest(f"{self._topic.name}-value", schema)
@@ -95,7 +95,7 @@ class CopyPlanner:
             ChangeError: that is not possible.
         """
         problem = "its replacement has begun" if self._history.is_being_replaced else ""
-        if any(former.key != self._declared.key for former in self._history.declarations):
+        if any(deployed.key != self._declared.key for deployed in self._history.declarations):
             problem = "its events are partitioned by another record key"
         if problem:
             raise ChangeError(f"cannot keep the copy {self._topic.name}: {problem}", hint="leave out --keep-copies")
@@ -151,8 +151,8 @@ class CopyPlanner:
                 p: (first, min(end, self._position.offsets.get(p, 0))) for p, (first, end) in stretches.items()
             }
         new = self._new_converter(self._declared, self._privacy_rules())
-        former = [self._new_converter(declaration) for declaration in self._history.declarations]
-        in_source = asyncio.run(survey_source(self._settings.kafka, stretches, former, new))
+        deployed = [self._new_converter(declaration) for declaration in self._history.declarations]
+        in_source = asyncio.run(survey_source(self._settings.kafka, stretches, deployed, new))
         in_copy = self._survey_copy()
         is_whole = self._has_all_records(source)
         missing = in_copy.counts - in_source.counts
@@ -203,8 +203,8 @@ class CopyPlanner:
         reader = CopyReader(
             self._settings,
             name,
-            [Decoder(dict(former.schema), self._sources.registry) for former in self._history.declarations],
-            [former.event_time for former in self._history.declarations],
+            [Decoder(dict(deployed.schema), self._sources.registry) for deployed in self._history.declarations],
+            [deployed.event_time for deployed in self._history.declarations],
             read_erased(kafka, [name, letters]),
             ErasedIdFilter(read_erased_ids(kafka, self._topic)),
         )
@@ -270,8 +270,8 @@ class CopyPlanner:
         if any(self._copy.first_offsets):
             yield self._bound_deleted_events() + in_source.shift_ms
         selects_others = any(
-            former.options.get(name) != self._declared.options.get(name)
-            for former in self._history.declarations
+            deployed.options.get(name) != self._declared.options.get(name)
+            for deployed in self._history.declarations
             for name in _SELECTING_OPTIONS
         )
         if selects_others or not self._has_copy:
@@ -320,7 +320,7 @@ class CopyPlanner:
         if in_source.misfits:
             yield f"the events of {in_source.misfits:,} records that become dead letters, such as: {in_source.misfit_reason}"
         if self._settings.worker.archive:
-            yield f"the use of its archive in {self._settings.worker.archive}, which has the former events: move that away"
+            yield f"the use of its archive in {self._settings.worker.archive}, which has the previous events: move that away"
         catalog = self._sources.catalog
         selected = {one.name for one in catalog.select_results(self._settings.worker.pipelines)}
         readers = {view.name for view in catalog.views if self._topic.name in view.topics.values()}

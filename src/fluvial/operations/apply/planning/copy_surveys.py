@@ -33,7 +33,7 @@ class SourceSurvey:
     """What the records of a source become. Times are epoch ms.
 
     Attributes:
-        counts: the events by the former declarations, per second of event time.
+        counts: the events by the previous declarations, per second of event time.
         first_times: the time of the first event of each partition, by the new declaration.
         shift_ms: by how much the new declaration makes an event later, at most.
         misfits: the number of records that had events, and become dead letters.
@@ -46,19 +46,19 @@ class SourceSurvey:
     misfits: int = 0
     misfit_reason: str = ""
 
-    def add(self, records: RecordColumns, former: "Sequence[Conversion]", new: "Conversion") -> None:
-        """Add what some records become by each former declaration, and by the new one."""
+    def add(self, records: RecordColumns, deployed: "Sequence[Conversion]", new: "Conversion") -> None:
+        """Add what some records become by each previous declaration, and by the new one."""
         if len(new.events):
             self.first_times.setdefault(records.partition, int(new.events.time[0]))
         counts = Counter[int]()
-        for conversion in former:
+        for conversion in deployed:
             # Dead letters may have been redriven with the new declaration.
             is_corrected = np.isin(new.events.offset, records.offset[[error.row for error in conversion.errors]])
             counts |= _count_per_second(np.concatenate([conversion.events.time, new.events.time[is_corrected]]))
             _, before, after = np.intersect1d(conversion.events.offset, new.events.offset, return_indices=True)
             self.shift_ms = int((new.events.time[after] - conversion.events.time[before]).max(initial=self.shift_ms))
         self.counts.update(counts)
-        fitted = np.isin(records.offset, np.concatenate([conversion.events.offset for conversion in former]))
+        fitted = np.isin(records.offset, np.concatenate([conversion.events.offset for conversion in deployed]))
         for error in new.errors:
             if fitted[error.row]:
                 self.misfits += 1
@@ -79,7 +79,7 @@ class CopySurvey:
 
 
 async def survey_source(
-    kafka: KafkaSettings, stretches: Stretches, former: "Sequence[Converter]", new: "Converter"
+    kafka: KafkaSettings, stretches: Stretches, deployed: "Sequence[Converter]", new: "Converter"
 ) -> SourceSurvey:
     """Convert some records of the source of ``new``.
 
@@ -88,7 +88,7 @@ async def survey_source(
     """
     survey = SourceSurvey()
     async for records in read_records(kafka, new.source.topic, stretches):
-        survey.add(records, [converter.convert(records) for converter in former], new.convert(records))
+        survey.add(records, [converter.convert(records) for converter in deployed], new.convert(records))
     return survey
 
 

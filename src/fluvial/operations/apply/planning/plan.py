@@ -309,7 +309,7 @@ class _ChangePlanner:
         if not (endangered := [name for name in inputs if self._views[name].needs_present_state(inputs[name])]):
             return
         renames = Renames(
-            {name: table.former_names for name, table in tables.items()},
+            {name: table.old_names for name, table in tables.items()},
             {name: planner.comparison.old_names for name, planner in self._views.items()},
         )
         states = PresentStates(self._deployed, self._findings.checkpoints, self._findings.lost_topics, renames)

@@ -9,7 +9,7 @@ from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes.compare import lost_checkpoints
 from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
-from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints
 from fluvial.deployment.provision.deployment import check_new_sources
 from fluvial.deployment.stores.losses import StoreCheck
 from fluvial.deployment.stores.saved_views import SavedViews
@@ -74,9 +74,9 @@ class Findings:
         self.added_views = {name for name, planner in self.views.items() if planner.comparison.is_added}
 
     @cached_property
-    def checkpoints(self) -> "FormerCheckpoints":
+    def checkpoints(self) -> "DeployedCheckpoints":
         """The checkpoints that the workers have written."""
-        return FormerCheckpoints(self.settings, self.deployment)
+        return DeployedCheckpoints(self.settings, self.deployment)
 
     def is_beginning(self, view: str) -> bool:
         """Return whether a view is new or rebuilt."""

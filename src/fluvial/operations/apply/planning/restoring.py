@@ -149,7 +149,7 @@ class Restore:
             raise StorageError(f"workers of the group {group} are running", hint="stop them, and repeat the restore")
         catalog = self._catalog.with_division(self._settle_division())
         if self._empty_servers:
-            kafka = self._with_former_partitions().kafka
+            kafka = self._with_old_partitions().kafka
             provision(kafka, settings.registry, settings.cassandra, group, catalog)
         repaired_folders = self._survey.repair_storage()
         if self._snapshot is None or self.needs_setup:
@@ -200,13 +200,13 @@ class Restore:
         division = adopt_division(settings, self._catalog, self._list_partitions(), divisions)
         if division.is_routed or self._snapshot is not None or not self.tables or self._snapshot_views is None:
             return division
-        former_counts = self._snapshot_views.count_partitions()
-        counts = count_deployed_partitions(self._with_former_partitions(), self._catalog.with_division(division))
-        if former_counts.items() <= counts.items():
+        old_counts = self._snapshot_views.count_partitions()
+        counts = count_deployed_partitions(self._with_old_partitions(), self._catalog.with_division(division))
+        if old_counts.items() <= counts.items():
             return division
         present = group_by_table(one for one in self._list_partitions() if one.name not in self.tables)
         self.tables |= {name: RestoredTable("its present state", partitions) for name, partitions in present.items()}
-        return begin_routing(settings, self._catalog, settings.worker.parallelism or max(former_counts.values()))
+        return begin_routing(settings, self._catalog, settings.worker.parallelism or max(old_counts.values()))
 
     def _choose_undone_tables(self, snapshot: Snapshot) -> dict[str, RestoredTable]:
         present = self._survey.present.values()
@@ -233,7 +233,7 @@ class Restore:
             for name, table in undo.choose_tables(intact).items()
         }
 
-    def _with_former_partitions(self) -> Settings:
+    def _with_old_partitions(self) -> Settings:
         of_views = self._snapshot_views.count_partitions() if self._snapshot_views else {}
         return with_kept_partitions(self._settings, self._catalog, {**of_views, **self._count_partitions()})
 

@@ -30,7 +30,7 @@ from fluvial.operations.apply.sources import PlanSources
 
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and Avro must be able to read "
-    "a changed type from the former one, such as BIGINT from INTEGER, but not the reverse. "
+    "a changed type from the previous one, such as BIGINT from INTEGER, but not the reverse. "
     "A renamed column needs the option renamed_from. For other changes, publish the records again into a new table"
 )
 

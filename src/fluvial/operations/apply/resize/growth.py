@@ -20,34 +20,34 @@ from fluvial.stream_apps.plan.graph import Catalog
 SAMPLED_RECORDS = 1_000
 
 
-def count_former_partitions(deployed: Deployed, topic: str) -> int:
+def count_old_partitions(deployed: Deployed, topic: str) -> int:
     """Return how many partitions a topic had when workers wrote its checkpoints."""
     counts = (manifest.values.get("partitions") for manifest in deployed.checkpoints_of(topic).values())
     return min(filter(None, counts), default=len(deployed.log(topic).end_offsets))
 
 
 def find_growth_time(settings: Settings, catalog: Catalog, deployed: Deployed) -> int | None:
-    """Return the broker time of the first record that the former partitions do not explain; None if there is none. Blocking."""
+    """Return the broker time of the first record that the previous partitions do not explain; None if there is none. Blocking."""
     tables = catalog.select_tables(settings.worker.pipelines)
     return min((time for table in tables for time in _list_times(settings, deployed, table.task_topic)), default=None)
 
 
 def _list_times(settings: Settings, deployed: Deployed, topic: str) -> Iterator[int]:
     log = deployed.log(topic)
-    former_count = count_former_partitions(deployed, topic)
-    if former_count == len(log.end_offsets):
+    old_count = count_old_partitions(deployed, topic)
+    if old_count == len(log.end_offsets):
         return
-    added = [(topic, partition) for partition in range(former_count, len(log.end_offsets))]
+    added = [(topic, partition) for partition in range(old_count, len(log.end_offsets))]
     yield from (time for _, time in KafkaAdmin.connect(settings.kafka).first_since(dict.fromkeys(added, 0)).values())
-    # With a multiple of the former number, a key either stays or goes to a new partition.
-    if len(log.end_offsets) % former_count:
+    # With a multiple of the previous number, a key either stays or goes to a new partition.
+    if len(log.end_offsets) % old_count:
         yield from _list_misplaced_times(settings, deployed, topic)
 
 
 def _list_misplaced_times(settings: Settings, deployed: Deployed, topic: str) -> Iterator[int]:
-    """Yield the time of the first record in each former partition whose key has belonged to another."""
+    """Yield the time of the first record in each previous partition whose key has belonged to another."""
     log = deployed.log(topic)
-    count = count_former_partitions(deployed, topic)
+    count = count_old_partitions(deployed, topic)
     offsets = dict(enumerate(log.first_offsets[:count]))
     offsets |= {partition: manifest.next_offset for partition, manifest in deployed.checkpoints_of(topic).items()}
     begins = {number: max(end - SAMPLED_RECORDS, log.first_offsets[number]) for number, end in offsets.items()}

@@ -13,7 +13,7 @@ from fluvial.deployment.journal import Journal
 from fluvial.deployment.provision.divisions import choose_first_division, count_task_partitions
 from fluvial.operations.apply.changes import Change, ChangePlan, PlanOptions
 from fluvial.operations.apply.executor import PlanAgain
-from fluvial.operations.apply.resize.growth import count_former_partitions, find_growth_time
+from fluvial.operations.apply.resize.growth import count_old_partitions, find_growth_time
 from fluvial.operations.apply.resize.steps import CatchUp, LiftSeals, MoveState, SwitchTasks, TakeSnapshot
 from fluvial.operations.apply.steps.finishing import CleanUp
 from fluvial.settings import Settings
@@ -44,7 +44,7 @@ class ResizePlanner:
         # The checkpoints also show the seals of a record that is lost.
         seal = max([deployment.seal, *(one.values.get(SEAL, 0) for one in deployed.manifests.values())])
         if seal > deployment.lifted_seal:
-            effect = "let the workers continue with the former tasks"
+            effect = "let the workers continue with the previous tasks"
             if division := Journal(self._settings).find_division(seal):
                 effect = f"let the workers continue with the moved state, in {count_of(division.tasks, 'task')}"
             change = Change(SUBJECT, "resize", 0, ("a resize was interrupted, or is still running",), (effect,))
@@ -54,8 +54,8 @@ class ResizePlanner:
         has_only_grown = losses and not any(has_lost_records for _, has_lost_records in losses.values())
         if not has_only_grown or not self._can_move_after_growth():
             return None
-        former_tasks = max(count_former_partitions(deployed, topic) for topic in self._topics)
-        tasks = self._settings.worker.parallelism or choose_default_tasks(max(self._list_counts()), former_tasks)
+        old_tasks = max(count_old_partitions(deployed, topic) for topic in self._topics)
+        tasks = self._settings.worker.parallelism or choose_default_tasks(max(self._list_counts()), old_tasks)
         change = _describe_resize(tuple(reason for reason, _ in losses.values()), tasks)
         moving = (MoveState(tasks), SwitchTasks(), CatchUp())
         return ChangePlan((change,), deployment=deployment, steps=(*moving, CleanUp(), TakeSnapshot(), PlanAgain()))
@@ -102,7 +102,7 @@ class ResizePlanner:
 
     def _count_present_tasks(self) -> int:
         topics = (topic for topic in self._topics if self._deployed.checkpoints_of(topic))
-        return max((count_former_partitions(self._deployed, topic) for topic in topics), default=1)
+        return max((count_old_partitions(self._deployed, topic) for topic in topics), default=1)
 
     def _list_counts(self) -> set[int]:
         return {len(log.end_offsets) for log in self._deployed.logs.values()}
@@ -154,7 +154,7 @@ def list_absent_steps(settings: Settings, catalog: Catalog, deployed: Deployed) 
 
 def _describe_resize(reasons: tuple[str, ...], tasks: int) -> Change:
     effects = (
-        f"copy their state into {count_of(tasks, 'task')}, which takes as much storage again until the former files are removed",
+        f"copy their state into {count_of(tasks, 'task')}, which takes as much storage again until the old files are removed",
         "pause the views for the last changes. Their rows stay, and producers go on",
     )
     return Change(SUBJECT, "resize", 0, reasons, effects)

@@ -62,7 +62,7 @@ class Settled(NamedTuple):
     last_output: Sequence[EncodedColumns | EncodedRecords]
 
 
-class FormerTasks:
+class ReplacedTasks:
     """``factory`` has their tables and views, and the partitions of their checkpoints. Methods raise `FluvialError`."""
 
     def __init__(self, settings: Settings, factory: StageFactory, writers: TopicEncoders, registry: Registry) -> None:

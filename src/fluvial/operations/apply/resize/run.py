@@ -19,9 +19,9 @@ from fluvial.deployment.provision.divisions import find_free_number
 from fluvial.deployment.provision.service_acls import read_acls, require_worker_permissions
 from fluvial.operations.apply.moving.mover import StateMover
 from fluvial.operations.apply.moving.settling import Stages
-from fluvial.operations.apply.resize.growth import count_former_partitions, find_growth_time
+from fluvial.operations.apply.resize.growth import count_old_partitions, find_growth_time
 from fluvial.operations.apply.resize.last_output import LAST_OUTPUT, encode_last_output
-from fluvial.operations.apply.resize.replaced_tasks import AGAIN_HINT, FormerTasks, Settled
+from fluvial.operations.apply.resize.replaced_tasks import AGAIN_HINT, ReplacedTasks, Settled
 from fluvial.operations.apply.resize.switching import (
     SPLIT_TOPICS,
     TOPICS,
@@ -70,12 +70,12 @@ class Move:
         self.seal = max(settings.clients.now_ms(), deployment.seal + 1)
         plans = catalog.plans(settings.worker.pipelines)
         deployed = read_deployed(settings, plans)
-        self._counts = {topic: count_former_partitions(deployed, topic) for topic in plans}
+        self._counts = {topic: count_old_partitions(deployed, topic) for topic in plans}
         self.grown_topics = {
             topic for topic, _ in self._admin.find_partition_counts(plans).items() - self._counts.items()
         }
         factory = build_factory(settings, catalog, registry, plans, self._counts, deployment)
-        self.former = FormerTasks(settings, factory, topic_encoders(plans, catalog, registry), registry)
+        self.replaced = ReplacedTasks(settings, factory, topic_encoders(plans, catalog, registry), registry)
 
     def create_topics(self, deployment: DeploymentRecord, registry: Registry, tasks: int) -> None:
         """Create the topics of the next free division."""
@@ -93,7 +93,7 @@ class Move:
     async def copy_state(self, record_seal: Callable[[], None], report: ReportProgress) -> Division:
         """Make all passes, and return the division that can then be committed. The views wait from ``record_seal`` on."""
         clock = self._settings.clients.clock
-        async with open_publisher(self._settings.kafka) as publisher, self.former.reader:
+        async with open_publisher(self._settings.kafka) as publisher, self.replaced.reader:
             await self.claim_topics(publisher)
             pass_seconds: list[float] = []
             while is_worth_another_pass(pass_seconds):
@@ -117,25 +117,25 @@ class Move:
 
     async def copy_running_state(self, publisher: Publisher) -> None:
         """Make one pass over the newest checkpoints."""
-        drafts = self._mover.prepare(self.former.load())
+        drafts = self._mover.prepare(self.replaced.load())
         for place, state in self._list_seeds(drafts).items():  # one by one, because each may upload much
             await write_states(self._store, publisher, {place: state})
-        await self.former.require_no_erasure()
+        await self.replaced.require_no_erasure()
 
     async def copy_sealed_state(self, publisher: Publisher) -> Division:
         """Stop the views, and make the last pass. Return the division that can then be committed."""
         settings = self._settings
-        await self.former.seal(publisher, self.seal)
+        await self.replaced.seal(publisher, self.seal)
         failpoints.hit("resize.after-seals")
         grown_at_ms = None
         if self.grown_topics:
             grown_at_ms = find_growth_time(settings, self._catalog, read_deployed(settings, self._counts))
         else:
-            await self.former.wait_until_stopped()
+            await self.replaced.wait_until_stopped()
             if self._admin.find_partition_counts(self._counts) != self._counts:
                 raise ChangeError("partitions were added during the resize", hint=AGAIN_HINT)
-        settled = await self.former.settle(publisher, grown_at_ms)
-        await self.former.require_no_erasure()
+        settled = await self.replaced.settle(publisher, grown_at_ms)
+        await self.replaced.require_no_erasure()
         # After added partitions, the stages may end before the seals.
         ends = self._admin.end_offsets(list(settled.stages))
         last_offset = max(*ends.values(), *(stage.live_offset for stage in settled.stages.values()))

@@ -54,7 +54,7 @@ class MoveState(Step[Run]):
         if not move.grown_topics:  # or no worker can run
             progress = _follow_all_steps(run, catalog)
             # Each round takes a checkpoint. They are only needed so that no file with an erased id is copied.
-            if not asyncio.run(move.former.has_recent_erasure()):
+            if not asyncio.run(move.replaced.has_recent_erasure()):
                 progress.merge_rounds()
             run.preloader.close()
             run.services.wait_for_workers(progress, "resize")
@@ -98,7 +98,7 @@ class SwitchTasks(Step[Run]):
         assert division is not None
         try:
             run.deployment = asyncio.run(install_seeds(run.settings, run.deployment, division))
-        except LostSeedError:  # the former checkpoints are lost too, so the next plan is that for such a loss
+        except LostSeedError:  # the previous checkpoints are lost too, so the next plan is that for such a loss
             _lift_seals(run)
             raise
         _lift_seals(run)
@@ -107,7 +107,7 @@ class SwitchTasks(Step[Run]):
 
 
 class LiftSeals(Step[Run]):
-    """Lets the workers continue with their former tasks."""
+    """Lets the workers continue with their previous tasks."""
 
     def run(self, run: Run) -> None:
         _lift_seals(run)

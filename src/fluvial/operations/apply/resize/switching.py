@@ -85,13 +85,13 @@ def _describe_rebuilds(deployment: DeploymentRecord, checkpoints: States) -> dic
         offsets = (0,) * state["partitions"]
         for name, component in state["components"].items() if place.partition == 0 else ():
             inputs[name].append(RebuildInput(place.topic, offsets, offsets, deployment.seal))
-            former: Rebuild = deployment.view_rebuild(name)
+            old: Rebuild = deployment.view_rebuild(name)
             if name.startswith(TABLE_PREFIX):
                 table = deployment.table_rebuild(name)
                 moved_seed = 0 if table.has_rewritten_rows else deployment.seal
-                former = replace(table, combines_partitions=True, moved_seed=moved_seed)
+                old = replace(table, combines_partitions=True, moved_seed=moved_seed)
             rebuilds[name] = replace(
-                former,
+                old,
                 digest=component["fingerprint"],
                 raised_by=component["generation"] - place.generation,
                 status="done",

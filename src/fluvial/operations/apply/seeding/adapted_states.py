@@ -39,6 +39,8 @@ def adapt_state(state: FrozenState, adaptation: Adaptation, arrays: Arrays, work
 
 
 class _Adapter:
+    """Converts the rows of one stored state, and writes them into the stores of a new one."""
+
     def __init__(self, state: FrozenState, adaptation: Adaptation, workspace: Workspace) -> None:
         self._stateful = state.stateful
         self._node = state.stateful.node
@@ -138,7 +140,7 @@ class _Adapter:
 
 
 def _feed(runner: NodeRunner, portions: Iterator[pa.Table]) -> None:
-    """The view has reported the failures of these rows."""
+    """Let a node process some rows. Failures are ignored, because the view has already reported them."""
     context = RefreshContext(False, False, None, [], can_wait=lambda _: False, read_input=lambda _: None)
     for rows in portions:
         runner.refresh([rows], context)

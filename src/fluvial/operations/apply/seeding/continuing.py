@@ -123,9 +123,9 @@ class ContinuedViews:
         follow_tables(self._settler, {place: target.table for place, target in self._targets.items()})
         self._erasures.drop_frozen_rows()
         for continuation in self._plan.seeds.continuations.values():
-            former, view = continuation.stored_view, continuation.view
-            if former.layout != view.layout:
-                self._source.rows.convert(former, view, ViewEdit(view, former.layout).convert_cells)
+            deployed, view = continuation.stored_view, continuation.view
+            if deployed.layout != view.layout:
+                self._source.rows.convert(deployed, view, ViewEdit(view, deployed.layout).convert_cells)
         logs = read_logs(self._settings, list(self._plans))
         factory = StageFactory(
             self._settings.worker,
@@ -138,27 +138,27 @@ class ContinuedViews:
             settled = [stage for stage in self._settler.stages.values() if stage.plan.topic == topic]
             if len(settled) != len(log.end_offsets):
                 raise ChangeError(f"{topic} has got partitions since the plan was made", hint="repeat this command")
-            yield log, [self._restart(factory, former, settled, log) for former in settled]
+            yield log, [self._restart(factory, deployed, settled, log) for deployed in settled]
 
     def collect_rows(self, topic: str) -> dict[str, State]:
         """Return the rows that belong in the seeds of a topic, by view. With them, another run can begin again."""
         return {view.name: self._source.rows.state(view) for view in self._views if topic == choose_rows_topic(view)}
 
     def _restart(
-        self, factory: StageFactory, former: PartitionStage, settled: Sequence[PartitionStage], log: Log
+        self, factory: StageFactory, deployed: PartitionStage, settled: Sequence[PartitionStage], log: Log
     ) -> PartitionStage:
-        place = (former.plan.topic, former.partition)
-        if former.plan.tables:
+        place = (deployed.plan.topic, deployed.partition)
+        if deployed.plan.tables:
             stage = continue_partition(factory, self._targets[place])
         else:
             stage = factory.new_stage(*place)
             for branch in stage.branches:
-                branch.next_offset = log.end_offsets[former.partition]
-        copy_views(stage, former)
+                branch.next_offset = log.end_offsets[deployed.partition]
+        copy_views(stage, deployed)
         for runner in (runner for view in stage.operators_of(ViewOperator) for runner in view.runners):
             if runner.alerts is not None:
                 runner.alerts.forget_alerts()
-        restart_stage(stage, [former, *settled])
+        restart_stage(stage, [deployed, *settled])
         return stage
 
     # --- rows

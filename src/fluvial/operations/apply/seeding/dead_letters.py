@@ -1,6 +1,6 @@
 """Settles the dead letters whose records a rebuilt table takes in, so that no redrive counts these twice.
 
-A `RedriveLock` keeps redrives away meanwhile. The seeds show which records of the known letters they accept. The former workers
+A `RedriveLock` keeps redrives away meanwhile. The seeds show which records of the known letters they accept. The previous workers
 write further letters until they pause, and the new ones read those records again, so `settle_late_letters` follows the pause.
 Each settlement names its generation. It is taken back if that is never recorded, or if the table returns to earlier rows.
 """
@@ -14,7 +14,7 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.base.transport.messages import Offsets
 from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes.views.dead_letters import WatchedRecords
-from fluvial.deployment.changes.views.former_tables import FormerTable
+from fluvial.deployment.changes.views.deployed_tables import DeployedTable
 from fluvial.deployment.dead_letters.letters import (
     SUFFIX,
     DeadLetterLog,
@@ -40,7 +40,10 @@ SETTLED_REASON = "its table has taken the record in"
 
 
 class TableLetters:
-    """The dead letters of the records that one table has refused. Blocking; methods raise `FluvialError`."""
+    """The dead letters of the records that one table has refused.
+
+    Its methods block, and raise a `FluvialError` if a server does not answer.
+    """
 
     def __init__(self, settings: Settings, registry: Registry, table: SqlTable) -> None:
         self._settings = settings
@@ -49,7 +52,7 @@ class TableLetters:
         self._queues = {topic: count for topic, count in self._log.topics().items() if topic == table.topic}
 
     def read(self, upto: Offsets | None = None, seen: Offsets | None = None) -> Iterator[StoredDeadLetter]:
-        """See `DeadLetterLog.letters`."""
+        """Yield the table's own letters. ``upto`` and ``seen`` are passed to `DeadLetterLog.letters`."""
         step_name = TABLE_PREFIX + self._table.name
         for letter in self._log.letters(self._queues, upto, seen):
             if letter.stage in ("decode", "validate") or step_name in list_named_readers(letter.error_message):
@@ -58,13 +61,13 @@ class TableLetters:
     def settle(
         self,
         outcomes: Mapping[RecordId, bool],
-        former_generation: int,
+        old_generation: int,
         generation: int,
-        formerly_taken: Collection[RecordId] = (),
+        taken_before: Collection[RecordId] = (),
     ) -> None:
-        """Record whether a generation has some records. Of the others, it has those that a former generation had.
+        """Record whether a generation has some records. Of the others, it has those that a previous generation had.
 
-        ``formerly_taken`` are records that no earlier generation has refused.
+        ``taken_before`` are records that no earlier generation has refused.
         """
         resolutions = self._log.resolutions([self._table.topic])
         now_ms = self._settings.clients.now_ms()
@@ -73,14 +76,14 @@ class TableLetters:
             resolution = resolutions.get(record)
             if resolution is not None and not resolution.is_from_rebuilds:
                 continue
-            former_changes = resolution.changed_in if resolution else ()
-            if resolution is None and record in formerly_taken:
-                former_changes = (0,)
-            changes = tuple(one for one in former_changes if one < generation)
-            is_taken = outcomes.get(record, _is_taken(former_changes, former_generation))
+            old_changes = resolution.changed_in if resolution else ()
+            if resolution is None and record in taken_before:
+                old_changes = (0,)
+            changes = tuple(one for one in old_changes if one < generation)
+            is_taken = outcomes.get(record, _is_taken(old_changes, old_generation))
             if is_taken != _is_taken(changes, generation):
                 changes += (generation,)
-            if changes != former_changes:
+            if changes != old_changes:
                 settled = Resolution("discarded", now_ms, SETTLED_REASON, changed_in=changes)
                 changed[record] = settled if is_taken else replace(settled, state="open", reason="")
         self._log.store_resolutions(changed)
@@ -91,7 +94,9 @@ def _is_taken(changed_in: Sequence[int], generation: int) -> bool:
 
 
 class LetterSettlement:
-    """The part of the seeds. Create it before the table's checkpoints and log are looked at. Blocking.
+    """Watches which records with a dead letter the seeds of a table accept, and records that.
+
+    Create it before the table's checkpoints and log are looked at. Its methods block.
 
     Attributes:
         watched: the records that have a letter.
@@ -110,14 +115,14 @@ class LetterSettlement:
         if records:
             end_running_redrive(self._kafka)
 
-    def store(self, former: FormerTable, horizon_ms: int) -> None:
+    def store(self, deployed: DeployedTable, horizon_ms: int) -> None:
         """Settle the letters, before the seeds are recorded."""
-        former_generation = min((component["generation"] for component in former.own_components), default=0)
+        old_generation = min((component["generation"] for component in deployed.own_components), default=0)
         watched = self.watched
         outcomes = dict.fromkeys(watched.invalid, False) | dict.fromkeys(watched.accepted, True)
         # The undone declaration has accepted these, and the user may return to its rows.
-        formerly_taken = watched.invalid.difference(watched.records) if former.is_undone else ()
-        self._letters.settle(outcomes, former_generation, self._lock.generation, formerly_taken)
+        taken_before = watched.invalid.difference(watched.records) if deployed.is_undone else ()
+        self._letters.settle(outcomes, old_generation, self._lock.generation, taken_before)
         if horizon_ms:
             store_redrive_lock(self._kafka, replace(self._lock, horizon_ms=horizon_ms))
 

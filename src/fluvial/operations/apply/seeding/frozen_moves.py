@@ -36,11 +36,11 @@ def open_frozen_state(stateful: FirstStatefulNode, workspace: Workspace, table: 
 
 
 class FrozenMove:
-    """Fills a new state for each of some tables.
+    """Divides the frozen state of one node among the new partitions of its table.
 
     Attributes:
-        states: by partition.
-        split_scopes: how many were in several former partitions. Only the rows of the first are kept.
+        states: the new state of each partition.
+        split_scopes: how many scopes were in several old partitions. Only the rows of the first of these are kept.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class FrozenMove:
         self._next_id = _FIRST_EXPIRED_ID
 
     def add(self, source: FrozenState, partition: int) -> None:
-        """Distribute the state of a former partition. Call it in the order of their numbers."""
+        """Distribute the state of a previous partition. Call it in the order of their numbers."""
         if partition >= len(self.states) and is_partial(self._stateful.node):
             task = find_heir(partition, len(self.states))
             PartialMerge(self._stateful.node, self._stateful.plan).add(source.runner, self.states[task].runner, task)

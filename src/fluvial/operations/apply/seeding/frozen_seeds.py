@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from fluvial.deployment.changes import ChangeError
-from fluvial.deployment.changes.views.former_tables import FormerPartition
+from fluvial.deployment.changes.views.deployed_tables import DeployedPartition
 from fluvial.deployment.changes.views.rewriting import ChoosePartitions
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.operations.apply.seeding.adapted_states import adapt_state
@@ -30,15 +30,18 @@ ReadLog = Callable[[TablePartition, int, ObserveUpdate], object]
 
 
 class FrozenSeeds:
-    """The frozen states with which some views begin. Blocking; all methods may raise a `ChangeError`."""
+    """The frozen states with which some views begin.
+
+    Its methods block, and raise a `ChangeError` if a state cannot be read or moved.
+    """
 
     def __init__(
         self, inputs: TableInputs, views: Sequence[PlannedView], expired: ExpiredEvents, read_log: ReadLog
     ) -> None:
         self._recipe = inputs.recipe
-        self._former_table = inputs.former
-        self._workspace = inputs.former.workspace
-        self._overtaken = inputs.former.overtaken
+        self._deployed_table = inputs.deployed
+        self._workspace = inputs.deployed.workspace
+        self._overtaken = inputs.deployed.overtaken
         self._memory_mb = inputs.settings.worker.view_memory_mb
         self._expired = expired
         self._read_log = read_log
@@ -49,35 +52,35 @@ class FrozenSeeds:
         }
         # For each node, by partition.
         self._states = [
-            [self._load(stateful, former) for former in inputs.former.partitions]
+            [self._load(stateful, deployed) for deployed in inputs.deployed.partitions]
             for stateful in stateful_nodes.values()
         ]
 
-    def _load(self, stateful: FirstStatefulNode, former: FormerPartition) -> FrozenState:
-        table = open_table(self._recipe.step.table, self._workspace, former.number)
+    def _load(self, stateful: FirstStatefulNode, deployed: DeployedPartition) -> FrozenState:
+        table = open_table(self._recipe.step.table, self._workspace, deployed.number)
         state = open_frozen_state(stateful, self._workspace, table)
-        if not former.history.horizon_ms:
+        if not deployed.history.horizon_ms:
             return state
-        source, component = self._expired.load_source(stateful, former.number)
+        source, component = self._expired.load_source(stateful, deployed.number)
         arrays = select_frozen_state(component["arrays"], source.stored_digest)
         if source.adaptation is None:
             state.restore(arrays)
         else:
             adapt_state(state, source.adaptation, arrays, self._workspace)
         if source.is_overtaken:
-            for update, offset in self._overtaken[former.number].removals:
+            for update, offset in self._overtaken[deployed.number].removals:
                 self._apply_update([state], source.next_offset, update, offset)
-        elif source.horizon_ms < former.history.horizon_ms:
+        elif source.horizon_ms < deployed.history.horizon_ms:
             table.restore(part_of(SOURCE, component["arrays"]))
             fork = TablePartition(table, component["next_offset"])
-            self._read_log(fork, former.next_offset, partial(self._apply_update, [state], fork.next_offset))
-        for mark in self._former_table.list_erasures(former):
+            self._read_log(fork, deployed.next_offset, partial(self._apply_update, [state], fork.next_offset))
+        for mark in self._deployed_table.list_erasures(deployed):
             state.erase(mark, None)  # no node has seen the removed rows
         return state
 
-    def observe(self, former: FormerPartition) -> ObserveUpdate:
-        """Return what must get the further updates of a partition."""
-        return partial(self._apply_update, [states[former.number] for states in self._states], former.next_offset)
+    def observe(self, deployed: DeployedPartition) -> ObserveUpdate:
+        """Return a function that applies the further updates of a partition to its frozen states."""
+        return partial(self._apply_update, [states[deployed.number] for states in self._states], deployed.next_offset)
 
     def _apply_update(self, states: Iterable[FrozenState], first_offset: int, update: TableUpdate, offset: int) -> None:
         for state in states if offset >= first_offset else ():
@@ -89,7 +92,10 @@ class FrozenSeeds:
                 state.add_events(update.before_expiry.scan_before(update.records.horizon_ms), self._memory_mb)
 
     def move(self, tables: Sequence[StoredTable], choose: ChoosePartitions) -> None:
-        """Follow the rows into new partitions. These have the latest of the former horizons, so further events expire."""
+        """Move the states along with the rows into new partitions.
+
+        These get the latest of the old horizons, so further events can expire.
+        """
         expiring = [table for table in tables if table.history.horizon_ms]
         self._states = [self._move_node(states, tables, choose) for states in self._states] if expiring else []
         for table in expiring:

@@ -59,7 +59,7 @@ class _PresentViews:
         self._rows = ContinuedRows(settings, {})
         self._loader = StateLoader(settings, catalog, self._views, self._rows, _TITLE)
         for continuation in plan.seeds.continuations.values():
-            self._loader.former_tables |= continuation.former_tables
+            self._loader.deployed_tables |= continuation.deployed_tables
 
     def load(self) -> StateLoader:
         """Return the views at the ends of the logs."""

@@ -46,9 +46,9 @@ ROWS_PER_PART = 20_000
 
 
 class ScannedRows:
-    """Reads the table of each view once, into the disk cache. Blocking; raises a `FluvialError` if a server fails.
+    """Reads the table of each scanned view once, into the disk cache.
 
-    ``recorded`` is the deployment before the plan.
+    ``recorded`` is the deployment before the plan. Its methods block, and raise a `FluvialError` if a server does not answer.
     """
 
     def __init__(
@@ -82,14 +82,14 @@ class ScannedRows:
         return [part for part in reader.parts if part.name in names and part.nodes[-1].traits.place == place]
 
     def read_tables(self, reader: PlannedView, expired: ExpiredInput, place: str, partition_count: int) -> None:
-        """Prepare `select_partition`, which is called within an event loop."""
+        """Read the tables now, because `select_partition` is called within an event loop and must not block."""
         for view in self.list_views(reader, expired, place):
             self._load(view, partition_count)
 
     def select_partition(
         self, reader: PlannedView, expired: ExpiredInput, place: str, partition: int, partition_count: int
     ) -> dict[str, FrozenScan]:
-        """Return what `ViewOperator.begin_with` needs."""
+        """Return the frozen rows with which the scans of a reader begin in one partition, by the name of the scanned view."""
         scans = {}
         for view in self.list_views(reader, expired, place):
             dropped = self._list_dropped(reader).get(view.name)
@@ -128,14 +128,14 @@ class ScannedRows:
             for cells in _combine_parts(self._read_cells(edit, stored)):
                 values = edit.convert_values(cells).select(schema.names).cast(schema)
                 # Rows of different generations may have the same id.
-                ids = hash_rows(cells, [*edit.former.partition_key, *edit.former.clustering])
+                ids = hash_rows(cells, [*edit.deployed.partition_key, *edit.deployed.clustering])
                 yield with_sign(with_columns(values, {ID: ids, PARTITION: cells[PARTITION]}), ADDED)
 
     def _read_cells(self, edit: ViewEdit, stored: KeyspaceReader) -> Iterator[pa.Table]:
         """Yield the rows that the table has once the sinks have caught up."""
         settings = self._settings
         view = edit.view
-        layout = edit.former
+        layout = edit.deployed
         rebuild = self._recorded.view_rebuild(view.name)
         if rebuild.is_held:  # the topic also has rows that the table does not get
             yield from stored.scan_view(view.name, layout.cql_types)
@@ -151,7 +151,7 @@ class ScannedRows:
             saved = SavedRows(layout, generation, log.topic_id, offsets)
             RowHistory(settings, None, saved, log, True, rebuild, generation, "").read_topic(merge.add)
             for cells in merge.read_rows():
-                if rebuild.is_unfinished:  # it has yet to delete the former rows that it has computed again
+                if rebuild.is_unfinished:  # it has yet to delete the previous rows that it has computed again
                     is_kept = find_any_frozen(edit.read_values(cells), filter(None, [rebuild.frozen_rows]))
                     yield cells.filter(is_kept | (numbers(cells, VERSION) >= version_of(generation, 0)))
                 else:

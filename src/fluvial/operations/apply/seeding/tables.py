@@ -30,7 +30,7 @@ from fluvial.base.transport.registry import Registry, open_registry
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views import rewriting
 from fluvial.deployment.changes.views.dead_letters import WatchedRecords
-from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerPartition, FormerTable
+from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints, DeployedPartition, DeployedTable
 from fluvial.deployment.changes.views.routed_inputs import choose_inputs_class
 from fluvial.deployment.changes.views.routed_rows import RoutedRows, choose_rows_class
 from fluvial.deployment.changes.views.table_changes import TableSeeds
@@ -46,7 +46,7 @@ from fluvial.operations.apply.seeding.continuing import ContinuedViews
 from fluvial.operations.apply.seeding.dead_letters import LetterSettlement, settle_late_letters
 from fluvial.operations.apply.seeding.frozen_seeds import FrozenSeeds
 from fluvial.operations.apply.seeding.scanned_rows import ScannedRows
-from fluvial.operations.apply.views.continuation import list_former_tasks
+from fluvial.operations.apply.views.continuation import list_replaced_tasks
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
 from fluvial.operations.apply.views.running_views import RunningViews
@@ -162,7 +162,9 @@ class _PlanSeeding:
         """Repeat the choice of the plan with the present checkpoints. Return None if no view is continued."""
         if not self.plan.seeds.continued_topics:
             return None
-        running = RunningViews(FormerCheckpoints(self.settings, self.recorded), self.catalog, self.plan.seeds.histories)
+        running = RunningViews(
+            DeployedCheckpoints(self.settings, self.recorded), self.catalog, self.plan.seeds.histories
+        )
         running.choose(self._new_views, self.plan.seeds.continued_topics)
         for change in self.plan.changes:
             for effect in running.effects[change.name]:
@@ -190,16 +192,16 @@ class _PlanSeeding:
             if running is not None and topic in running.topics:  # the frozen states must be of the same moment
                 checkpoints = running.checkpoints
             else:
-                checkpoints = FormerCheckpoints(self.settings, self.recorded)
-            former = FormerTable(checkpoints, catalog.plans()[topic], step, self.registry, recipe.restored)
+                checkpoints = DeployedCheckpoints(self.settings, self.recorded)
+            deployed = DeployedTable(checkpoints, catalog.plans()[topic], step, self.registry, recipe.restored)
             if not recipe.keeps_rows:
-                former.discard_rows()
+                deployed.discard_rows()
             if recipe.log in ("truncated", "recreated") or recipe.has_lost_task_log:
-                former.prefer_newer_lists()
-            former.prefer_replayed(seeds.replayed)
-            last_rebuild = former.last_rebuild
+                deployed.prefer_newer_lists()
+            deployed.prefer_replayed(seeds.replayed)
+            last_rebuild = deployed.last_rebuild
             inputs = choose_inputs_class(step.table)(
-                self.settings, self.registry, catalog.schema_of(topic), former, last_rebuild, recipe
+                self.settings, self.registry, catalog.schema_of(topic), deployed, last_rebuild, recipe
             )
             seeding = TableSeeding(catalog, plan.deployment, seeds, inputs, running, scanned, self.report)
             seeding.watched = letters.watched if letters else None
@@ -207,12 +209,12 @@ class _PlanSeeding:
                 tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].inputs)
                 rebuilds[name] = replace(rebuilds[name], inputs=tables)
             if letters is not None:
-                letters.store(former, seeding.expired.horizon_ms)
+                letters.store(deployed, seeding.expired.horizon_ms)
             if recipe.is_rebuilt:
                 rebuilds[step.name] = replace(
                     cast(TableRebuild, rebuilds[step.name]),
                     edits=seeding.list_lasting_edits(),
-                    former_tasks=list_former_tasks(inputs) if continued is not None and recipe.keeps_rows else (),
+                    former_tasks=list_replaced_tasks(inputs) if continued is not None and recipe.keeps_rows else (),
                 )
             if seeding.has_skipped_expiry:  # no later rebuild may read these marks
                 rebuilds[step.name] = replace(cast(TableRebuild, rebuilds[step.name]), keeps_below=generation)
@@ -314,11 +316,11 @@ class TableSeeding:
         self.watched: WatchedRecords | None = None
         self._seeds = seeds
         self._recipe = inputs.recipe
-        self._former = inputs.former
+        self._deployed = inputs.deployed
         self._step = inputs.recipe.step
         self._topic = topic = self._step.table.task_topic
         self._plan = catalog.plans()[topic]
-        self._partition_count = len(self._former.log.end_offsets)
+        self._partition_count = len(self._deployed.log.end_offsets)
         self._gets_new_log = self._recipe.log == "copied" and not self._plan.is_routed
         if self._gets_new_log:
             specs = topic_specs(catalog, settings.kafka, settings.worker.group)
@@ -355,12 +357,12 @@ class TableSeeding:
             expired_input = self._view_inputs[view.name] = self._scanned.describe_input(view, [self.expired])
             self._scanned.read_tables(view, expired_input, self._step.table.name, self._partition_count)
         forks = {view.name: self._inputs.choose_forks(view) for view in self._seeds.views}
-        shape = TopicShape("" if self._gets_new_log else self._former.log.topic_id, self._partition_count)
+        shape = TopicShape("" if self._gets_new_log else self._deployed.log.topic_id, self._partition_count)
         stages = (self._begin_views(partition, forks) for partition in partitions)
         offsets = writer.write(number, shape, stages)
         self._report(ProgressUpdate.finished(self._step.name, "the workers can begin with its rows"))
         names = [*forks, *([self._step.name] if self._seeds.is_recorded else [])]
-        ends = self._former.log.end_offsets
+        ends = self._deployed.log.end_offsets
         return {
             name: RebuildInput(self._topic, () if self._gets_new_log else tuple(offsets[name]), ends, number)
             for name in names
@@ -375,23 +377,23 @@ class TableSeeding:
         """Return the edits that later rebuilds must know to get the same rows from the log."""
         if self._recipe.log != "same":
             return ()
-        edit = self._former.edit
-        breaks_deletions = edit.changes_keys and any(one.history.deletions for one in self._former.partitions)
+        edit = self._deployed.edit
+        breaks_deletions = edit.changes_keys and any(one.history.deletions for one in self._deployed.partitions)
         is_lasting = self._seeds.alters_rows or edit.changes_defaults or edit.new_names or breaks_deletions
         return self._rows.edits if is_lasting or edit.reused_names else self._inputs.last_rebuild.edits
 
     # --- the rows
 
-    def _listen(self, writer: SeedWriter, former: FormerPartition) -> LogListener:
+    def _listen(self, writer: SeedWriter, deployed: DeployedPartition) -> LogListener:
         if not writer.changes_servers:
-            return LogListener(self._frozen.observe(former))
-        read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
-        if self._former.is_undone:  # the undone declaration may have accepted them
-            read_offset = former.next_offset
-        read_offsets = {former.number: read_offset}
+            return LogListener(self._frozen.observe(deployed))
+        read_offset = max(deployed.next_offset, self._deployed.find_read_offset(deployed.number))
+        if self._deployed.is_undone:  # the undone declaration may have accepted them
+            read_offset = deployed.next_offset
+        read_offsets = {deployed.number: read_offset}
         if self._plan.is_routed:
-            read_offsets = dict(enumerate(former.history.origin_offsets))
-        return LogListener(self._frozen.observe(former), partial(self._publish_letters, read_offsets), self.watched)
+            read_offsets = dict(enumerate(deployed.history.origin_offsets))
+        return LogListener(self._frozen.observe(deployed), partial(self._publish_letters, read_offsets), self.watched)
 
     def _read_again(self, partition: TablePartition, end: int, observe: ObserveUpdate) -> None:
         self._rows.read_log(partition, end, LogListener(observe))
@@ -430,8 +432,8 @@ class TableSeeding:
         """Return the partitions of the present or future log."""
         sources = [partition.table for partition in partitions]
         if self._seeds.keeps_ids:
-            for table, former in zip(sources, partitions, strict=True):
-                table.history = table.history.on_new_log(table.number_at(former.next_offset))
+            for table, deployed in zip(sources, partitions, strict=True):
+                table.history = table.history.on_new_log(table.number_at(deployed.next_offset))
             sources[0].history = sources[0].history.with_missing(self._inputs.skipped_records)
             return [TablePartition(table, self._find_next_offset(table.partition, partitions)) for table in sources]
         self._drop_copied_events(sources)
@@ -443,7 +445,7 @@ class TableSeeding:
     def _move_with_ids(self, sources: Sequence[StoredTable]) -> list[StoredTable]:
         """Divide the rows as the `StateLoader` has divided the views that continue with them."""
         declared = self._step.table
-        targets = [open_table(declared, self._former.workspace, task) for task in range(self._partition_count)]
+        targets = [open_table(declared, self._deployed.workspace, task) for task in range(self._partition_count)]
         placement = KeyPlacement(declared, self._inputs.schema, len(sources))
         TableMove(sources, targets, placement).copy_rows(None)
         self._frozen.move(targets, placement.choose_tasks)
@@ -471,7 +473,7 @@ class TableSeeding:
 
     def _choose_origin_offsets(self, tables: Sequence[StoredTable]) -> Sequence[int]:
         """Like `_find_next_offset`. The marks of deletions are not in that topic, so its old records would undo these."""
-        log = self._former.origin_log
+        log = self._deployed.origin_log
         fate = self._recipe.log
         if fate == "copied":
             return (0,)
@@ -486,14 +488,14 @@ class TableSeeding:
             ]
         return log.end_offsets
 
-    def _find_next_offset(self, number: int, former: Sequence[TablePartition]) -> int:
-        log = self._former.log
+    def _find_next_offset(self, number: int, deployed: Sequence[TablePartition]) -> int:
+        log = self._deployed.log
         fate = self._recipe.log
         if fate == "copied":
             return 0
         if fate == "recreated":
             return log.first_offsets[number]
-        next_offset = min(former[number].next_offset, log.end_offsets[number])
+        next_offset = min(deployed[number].next_offset, log.end_offsets[number])
         # A truncated log may have grown again. With an identity, it does no harm to read its old records too.
         if fate == "truncated" and self._step.table.identity:
             return max(log.first_offsets[number], min(next_offset, self._skip_harmful_records(number, next_offset)))
@@ -516,7 +518,7 @@ class TableSeeding:
             return 0
         place = (self._step.table.topic, number)
         later_record = KafkaAdmin.connect(self._settings.kafka).first_since({place: time_ms}).get(place)
-        return later_record[0] if later_record else self._former.origin_log.end_offsets[number]
+        return later_record[0] if later_record else self._deployed.origin_log.end_offsets[number]
 
     # --- the seeds
 
@@ -527,7 +529,7 @@ class TableSeeding:
         return continue_partition(replace(self._factory, plans={self._topic: plan}), partition)
 
     def _begin_views(
-        self, partition: TablePartition, forks: Mapping[str, Mapping[int, FormerPartition]]
+        self, partition: TablePartition, forks: Mapping[str, Mapping[int, DeployedPartition]]
     ) -> PartitionStage:
         stage = self._new_stage(partition, list(forks))
         [table_operator] = stage.operators_of(TableOperator)
@@ -538,7 +540,7 @@ class TableSeeding:
             if not isinstance(branch.operator, ViewOperator):
                 continue
             if (fork := forks[branch.step.name].get(stage.partition)) is not None:
-                branch.operator.begin_with(self._former.open(fork))
+                branch.operator.begin_with(self._deployed.open(fork))
                 branch.next_offset = fork.next_offset
             else:
                 self._begin_view(branch.operator, partition.table, {})
@@ -561,7 +563,7 @@ class TableSeeding:
         views = stage.operators_of(ViewOperator)
         lender = table_operator if start.offset == stage.next_offset else views[0]
         if start.table is not None:
-            table = open_table(self._step.table, self._former.workspace, stage.partition)
+            table = open_table(self._step.table, self._deployed.workspace, stage.partition)
             table.restore(start.table)
             if table.history.horizon_ms != table_operator.table.history.horizon_ms:
                 raise ChangeError(f"events of {self._topic} have expired since the plan was made", hint=APPLY_HINT)

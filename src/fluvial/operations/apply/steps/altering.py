@@ -54,7 +54,7 @@ class ValidateRows(Step[Run]):
 
 
 @dataclass(frozen=True)
-class DiscardFormerState(Step[Run]):
+class DiscardReplacedState(Step[Run]):
     """Deletes checkpoints, topics and saved rows. The ``rewritten_topics`` are shuffle topics that are filled again."""
 
     rewritten_topics: Sequence[str]
@@ -77,7 +77,7 @@ class CreateWhatIsMissing(Step[Run]):
     """Creates topics, schemas and tables, and notes those that differ from their declarations.
 
     Attributes:
-        replaced_topics: those whose schemas need not be compatible with their former ones.
+        replaced_topics: those whose schemas need not be compatible with their previous ones.
         altered_names: the results whose tables a later step alters.
         undone_tables: those that return to the schema of a snapshot.
         unchanged_names: the results whose schemas need no look if they were recorded lately.

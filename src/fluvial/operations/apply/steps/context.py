@@ -75,7 +75,7 @@ class Run:
         self.settings = with_kept_partitions(settings, self.catalog)
         self.report = report
         self.can_reload = can_reload(plan, self.catalog)
-        live_former_views = list_live_former_views(plan, self.catalog) if self.can_reload else ()
+        live_former_views = list_live_replaced_views(plan, self.catalog) if self.can_reload else ()
         self.deployment = replace(plan.deployment, live_former_views=live_former_views)
         self.plan = replace(plan, deployment=self.deployment)
         self.unstored_declarations: AppliedDeclarations | None = None
@@ -148,8 +148,8 @@ def can_reload(plan: ChangePlan, catalog: Catalog) -> bool:
     return changed_names <= sql_names and not (plan.alterations.copies or has_lost_topics)
 
 
-def list_live_former_views(plan: ChangePlan, catalog: Catalog) -> tuple[str, ...]:
-    """Return the views whose former versions may go on until the new ones have caught up."""
+def list_live_replaced_views(plan: ChangePlan, catalog: Catalog) -> tuple[str, ...]:
+    """Return the views whose previous versions may go on until the new ones have caught up."""
     held_views = [view for view in catalog.views if plan.deployment.is_held(view.name)]
     # Two versions cannot share the view's own shuffle topic, nor continue in one that has lost records.
     return tuple(

@@ -11,7 +11,7 @@ from fluvial.base.transport.admin import existing_topics
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.changes.deployed import delete_checkpoints, delete_unused_seeds
 from fluvial.deployment.changes.progress import RebuildProgress
-from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints
 from fluvial.deployment.provision.topics import delete_topics
 from fluvial.operations.apply.edits.old_rows import delete_old_view_rows
 from fluvial.operations.apply.executor import Step
@@ -43,7 +43,7 @@ class WaitForWorkers(Step[Run]):
 
 @dataclass(frozen=True)
 class PublishDifferences(Step[Run]):
-    """Lets edited views take over from their former versions, and publishes the rows in which these differ."""
+    """Lets edited views take over from their previous versions, and publishes the rows in which these differ."""
 
     views: Sequence[PlannedView]
 
@@ -54,29 +54,29 @@ class PublishDifferences(Step[Run]):
         run.services.wait_for_workers(progress, "switchover", [view.name for view in self.views])
         ended_names = list_ended_views(run, self.views)
         if len(ended_names) < len(self.views):  # they could still publish rows that would then never be deleted
-            _end_former_views(run)
+            _end_replaced_views(run)
         with lease_files(run.settings):
-            checkpoints = FormerCheckpoints(run.settings, run.deployment)
+            checkpoints = DeployedCheckpoints(run.settings, run.deployment)
             for view in self.views:
                 held_rows = HeldRows(run, view, checkpoints)
                 deleted_count = held_rows.publish_differences(has_former_ended=view.name in ended_names)
                 run.applied.deleted_rows[view.name] = deleted_count
                 if view.name not in ended_names:
                     run.applied.notes.append(
-                        f"all rows of {view.name} were written again, because its former version did not run to its end"
+                        f"all rows of {view.name} were written again, because its previous version did not run to its end"
                     )
 
 
-class EndFormerViews(Step[Run]):
-    """Stops the former versions of the views that have caught up."""
+class EndReplacedViews(Step[Run]):
+    """Stops the previous versions of the views that have caught up."""
 
     def run(self, run: Run) -> None:
-        _end_former_views(run)
+        _end_replaced_views(run)
         if run.catalog.shuffle_topic not in run.catalog.plans():
             delete_checkpoints(run.settings, [run.catalog.shuffle_topic])
 
 
-def _end_former_views(run: Run) -> None:
+def _end_replaced_views(run: Run) -> None:
     if run.can_reload:
         run.deployment = replace(run.deployment, live_former_views=())
         run.announce_and_wait()

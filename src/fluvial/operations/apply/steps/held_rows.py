@@ -1,4 +1,8 @@
-"""Publishes how the rows that an edited view has held differ from those of its former version; see `Switchover`."""
+"""Publishes the rows in which an edited view differs from the version that it replaces.
+
+While it catches up, the new version holds its rows back. At a mark in the log, the old version stops publishing and the new one
+begins; see `Switchover`. This module compares the held rows with the published ones, and publishes only the difference.
+"""
 
 import asyncio
 from collections.abc import Iterator, Sequence
@@ -20,7 +24,7 @@ from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes import UnfinishedError
 from fluvial.deployment.changes.deployed import read_deployed
 from fluvial.deployment.changes.stored_rows import numbers
-from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints
 from fluvial.deployment.changes.views.published_rows import PublishedRows
 from fluvial.operations.apply.edits.old_rows import find_lasting
 from fluvial.operations.apply.loading.rows import ContinuedRows, choose_rows_topic
@@ -57,7 +61,10 @@ from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
 
 
 class RowDifferences:
-    """Two anti-joins on disk: one by primary key, and one by all cells. Add all entries before you read any."""
+    """Compares the new rows of a view with the published ones, which have the same layout.
+
+    It runs two anti-joins on disk: one by primary key, and one by all cells. Add all entries before you read any.
+    """
 
     def __init__(self, layout: ViewLayout, by_key: EntryMerge, by_cells: EntryMerge) -> None:
         self._layout = layout
@@ -102,7 +109,7 @@ def open_differences(settings: Settings, layout: ViewLayout) -> Iterator[RowDiff
 
 
 async def publish_switchover_marks(run: Run, views: Sequence[PlannedView]) -> None:
-    """Write the marks into all topics of some views, because the former versions may have their last nodes in any of them."""
+    """Write the marks into all topics of some views, because the previous versions may have their last nodes in any of them."""
     kafka = run.settings.kafka
     plans = run.catalog.plans()
     counts = partition_counts(kafka, {topic for view in views for topic in view.topics.values()})
@@ -115,7 +122,7 @@ async def publish_switchover_marks(run: Run, views: Sequence[PlannedView]) -> No
 
 
 def list_ended_views(run: Run, views: Sequence[PlannedView]) -> set[str]:
-    """Return the views of whose former versions no worker can publish another change. Blocking."""
+    """Return the views of whose previous versions no worker can publish another change. Blocking."""
     deployed = read_deployed(run.settings, {topic for view in views for topic in view.topics.values()})
 
     def has_ended_in(view: PlannedView, topic: str) -> bool:
@@ -134,9 +141,12 @@ def list_ended_views(run: Run, views: Sequence[PlannedView]) -> set[str]:
 
 
 class HeldRows:
-    """The rows that one view had at its marks. Blocking; methods raise a `FluvialError` if a server or the disk fails."""
+    """The rows that the new version of one view had at its marks.
 
-    def __init__(self, run: Run, view: PlannedView, checkpoints: FormerCheckpoints) -> None:
+    Its methods block, and raise a `FluvialError` if a server or the disk fails.
+    """
+
+    def __init__(self, run: Run, view: PlannedView, checkpoints: DeployedCheckpoints) -> None:
         self._run = run
         self._settings = run.settings
         self._view = view
@@ -149,8 +159,11 @@ class HeldRows:
         self._oversized: list[ViewChanges] = []
 
     def publish_differences(self, *, has_former_ended: bool) -> int:
-        """Return the number of deleted rows. Unless the former version has ended, equal rows are written again too."""
-        self._report("comparing its rows with the former ones")
+        """Publish the changed rows and the deletions, and return the number of deleted rows.
+
+        Unless the old version is known to have ended, it may still publish something, so equal rows are written again too.
+        """
+        self._report("comparing its rows with the previous ones")
         now_ms = self._settings.clients.now_ms()
         with open_differences(self._settings, self._view.layout) as differences:
             for entries in self._read_new_rows():
@@ -162,7 +175,7 @@ class HeldRows:
             return asyncio.run(self._publish(differences))
 
     def _read_new_rows(self) -> Iterator[pa.Table]:
-        """A view that continues a state has only held the changes of the rows in its seed."""
+        """Yield all rows of the new version. If it continues a state, it has only held the changes of the rows in its seed."""
         if not self._run.deployment.view_rebuild(self._view.name).snapshot:
             yield from map(self._convert_additions, self._read_held())
             return
@@ -198,7 +211,7 @@ class HeldRows:
             component = snapshots[partition]["components"][view.name] if partition in snapshots else {}
             if SWITCHED_TO not in component:
                 raise UnfinishedError(
-                    f"{self._topic}[{partition}] has no checkpoint in which {view.name} has replaced its former version",
+                    f"{self._topic}[{partition}] has no checkpoint in which {view.name} has replaced its previous version",
                     hint="check the logs of the workers; then run `fluvial apply` again",
                 )
             for last_rows in read_held_rows(view, workspace, component["arrays"]):
@@ -221,7 +234,7 @@ class HeldRows:
             yield from (entries for entries, _ in published.read_cells() if len(entries))
 
     def _find_replaceable(self, entries: pa.Table) -> pa.Array:
-        """The new version has written the others after its marks, or they are frozen."""
+        """Return which published rows may be replaced. The others are frozen, or the new version has written them since."""
         is_replaceable = numbers(entries, VERSION) < version_of(self._generation, self._first_offset)
         if (frozen := self._run.deployment.view_rebuild(self._view.name).frozen_rows) is not None:
             is_replaceable &= ~find_lasting(self._view, entries, frozen, self._settings.clients.now_ms())

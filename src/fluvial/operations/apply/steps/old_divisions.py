@@ -42,7 +42,7 @@ def delete_other_divisions(settings: Settings, catalog: Catalog) -> None:
     }
     if deployment.is_sealed or not outdated:
         return
-    with Housekeeping(log, "the topics of the former tasks stay").attempt():
+    with Housekeeping(log, "the topics of the previous tasks stay").attempt():
         delete_division_topics(settings, catalog, set(outdated.values()))
     delete_router_groups(settings, catalog, set(outdated.values()))
     delete_checkpoints(settings, sorted({place.topic for place in outdated}))
@@ -68,7 +68,7 @@ def delete_router_groups(settings: Settings, catalog: Catalog, numbers: Collecti
     """Kafka's tools would show a growing lag for them, and other worker groups would keep old records for them."""
     versions = (catalog.with_division(Division(number, 1)) for number in numbers)
     if groups := [router_group(settings, table) for one in versions for table in one.routed_tables.values()]:
-        with Housekeeping(log, "the consumer groups of the former routers stay").attempt():
+        with Housekeeping(log, "the consumer groups of the previous routers stay").attempt():
             KafkaAdmin.connect(settings.kafka).delete_groups(groups)
 
 

@@ -126,7 +126,7 @@ class _Sequence:
         yield starting.PauseServices()
         yield from suspensions
         yield from map(altering.ValidateRows, self._alterations.tables_to_validate)
-        yield altering.DiscardFormerState(rewritten_topics, self._alterations)
+        yield altering.DiscardReplacedState(rewritten_topics, self._alterations)
         yield from deletions
         replaced_topics = [*rewritten_topics, *(view.result_topic for view in paused.views)]
         yield altering.CreateWhatIsMissing(replaced_topics, names, self._undone_tables, plan.unchanged)
@@ -154,12 +154,12 @@ class _Sequence:
         if compared_views := [view for view in rebuilt.views if self._deployment.view_rebuild(view.name).holds_rows]:
             yield finishing.PublishDifferences(compared_views)
         if held_views := self._list_held(rebuilt.views):
-            yield finishing.EndFormerViews()
+            yield finishing.EndReplacedViews()
             yield altering.AlterTables(held_views)
         if held_names := list(filter(self._deployment.is_held, rebuilt.names)):
             yield finishing.ReleaseRows(held_names)
         yield finishing.ReplaceOldRows(rebuilt.views)
 
     def _list_held(self, views: Sequence[PlannedView]) -> list[str]:
-        """Return the views whose tables keep their former rows and columns until the new rows are complete."""
+        """Return the views whose tables keep their previous rows and columns until the new rows are complete."""
         return [view.name for view in views if self._deployment.is_held(view.name)]

@@ -77,7 +77,7 @@ class StoreSeeds(Step[Run]):
 
 
 class PauseServices(Step[Run]):
-    """Returns when no service works on what is paused or removed any more, apart from live former views."""
+    """Returns when no service works on what is paused or removed any more, apart from live previous views."""
 
     def run(self, run: Run) -> None:
         settings = run.settings

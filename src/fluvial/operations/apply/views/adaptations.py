@@ -1,4 +1,9 @@
-"""Decides how a first stateful node can begin with the frozen state of the one that it replaces after an edit."""
+"""Decides how a node of an edited view can begin with the frozen state of the node that it replaces.
+
+A frozen state has what the first stateful node over a table has computed from the expired events. If the edit changes that
+node, its new columns are expressed in terms of the stored ones. A column for which that is impossible lacks these events.
+`seeding.adapted_states` carries the result out.
+"""
 
 import re
 from collections import defaultdict
@@ -31,11 +36,13 @@ _Offers = Mapping[Lack | None, int]
 
 @dataclass(frozen=True, slots=True)
 class StoredState:
-    """What a checkpoint says of a frozen state.
+    """The description that a checkpoint has of one frozen state.
 
     Attributes:
-        lacking_before: for each of its values, the time before which it lacks the events; 0 if it has all.
-        complete_from: see `FrozenState`.
+        contents: what each of its stored values means.
+        lacking_before: for each of its values, the time in ms before which it lacks the events; 0 if it has all.
+        horizon_ms: the time before which the events of its table have expired.
+        complete_from: the time in µs from which it has all time buckets; None if it has dropped none.
     """
 
     contents: FrozenContents
@@ -44,7 +51,7 @@ class StoredState:
     complete_from: int | None
 
     def find_lack(self, number: int) -> Lack | None:
-        """Return what a value lacks. That ends once the buckets of these events have been dropped."""
+        """Return which events one of its values lacks, unless the buckets of these events have been dropped since."""
         before_ms = self.lacking_before[number] if self.lacking_before else 0
         is_over = bool(self.contents.groups) and (self.complete_from or 0) >= 1000 * before_ms
         return Lack(before_ms, is_new=False) if before_ms and not is_over else None
@@ -52,12 +59,14 @@ class StoredState:
 
 @dataclass(frozen=True, slots=True)
 class Adaptation:
-    """How the rows of a stored state become those of a node.
+    """How the rows of a stored state become the rows of a node.
 
     Attributes:
-        expressions: over `name_stored`. Of events, these are the node's inputs; of totals, its stored columns. Others are empty.
-        lacks: of the node's stored columns.
-        complete_from: see `FrozenState`.
+        source: what the values of the stored state mean.
+        expressions: SQL over the columns of `name_stored`. If the state has events, this gives the inputs of the node. If it has
+            totals, it gives the node's stored columns. A column without an expression begins empty.
+        lacks: the events that each stored column of the node lacks.
+        complete_from: the time in µs from which the new state has all time buckets; None if it lacks none.
         own_groups: the columns of the node's groups that only single aggregates need; see `own_counts`.
     """
 
@@ -69,22 +78,26 @@ class Adaptation:
 
 
 def name_stored(number: int) -> str:
-    """Return the column with a value of the stored state."""
+    """Return the name under which expressions read one of the values of the stored state."""
     return f"{_STORED}{number}"
 
 
 def plan_adaptation(
-    stateful: FirstStatefulNode, stored: StoredState, former_names: Mapping[str, str]
+    stateful: FirstStatefulNode, stored: StoredState, old_names: Mapping[str, str]
 ) -> Adaptation | None:
-    """Return None unless a state has the same events as a node, in groups that it can tell apart."""
+    """Return how a node can begin with a stored state, or None if it cannot.
+
+    The state must have the same events as the node, in groups from which the groups of the node follow. ``old_names`` has the
+    names that the state knows for renamed fields, by their new names.
+    """
     source = stored.contents
-    target = describe_contents(stateful, former_names)
+    target = describe_contents(stateful, old_names)
     if target is None or target.selection != source.selection or not _has_same_fields(source, target):
         return None
     if (source.has_events or stored.complete_from is not None) and _list_times(source) != _list_times(target):
         return None
     if source.has_events:
-        return _adapt_events(stateful, stored, explain_inputs(stateful, former_names))
+        return _adapt_events(stateful, stored, explain_inputs(stateful, old_names))
     adaptation = None if target.has_events else _adapt_totals(stateful, stored, target)
     if adaptation is not None and isinstance(stateful.node, RunningWindow):
         return _continue_running(
@@ -101,7 +114,10 @@ def can_lack(stateful: FirstStatefulNode, adaptation: Adaptation) -> bool:
 
 
 def _has_same_fields(source: FrozenContents, target: FrozenContents) -> bool:
-    """A node counts all rows instead of the values of a required column. The expired events may have had nulls."""
+    """Return whether the fields that both states read have the same types, and no field has become required.
+
+    A node counts all rows instead of the values of a required column, but the expired events may have had nulls there.
+    """
     common = source.field_types.keys() & target.field_types.keys()
     has_same_types = all(source.field_types[name] == target.field_types[name] for name in common)
     return has_same_types and common.intersection(target.required_fields) <= set(source.required_fields)
@@ -131,7 +147,10 @@ def _adapt_events(stateful: FirstStatefulNode, stored: StoredState, inputs: Mapp
 
 
 def _continue_running(node: RunningWindow, adaptation: Adaptation) -> Adaptation | None:
-    """The stored rows are not published again. So they only need their place, and the values that later rows continue."""
+    """Return the adaptation of a running window, or None if the stored rows lack their place in it.
+
+    These rows are not published again. So they only need that place, and the values that later rows continue.
+    """
     [access] = node.accesses
     if not adaptation.lacks.keys().isdisjoint((*access.scope, access.position, find_row_number(node))):
         return None
@@ -143,7 +162,10 @@ def _continue_running(node: RunningWindow, adaptation: Adaptation) -> Adaptation
 
 
 def _find_complete_from(stateful: FirstStatefulNode, stored: StoredState) -> int | None:
-    """A state may keep the results of old buckets for other views, but not their events."""
+    """Return the time in µs from which a state of events has all time buckets.
+
+    It may keep the results of older buckets for other views, but not their events.
+    """
     node = stateful.node
     cutoffs = Frontiers(stateful.plan, {stateful.scan.table: stored.horizon_ms}, 0).cutoffs.get(node, NodeCutoffs(()))
     dropped_before = None if cutoffs.output is None or isinstance(node, Leaders) else cutoffs.output.time
@@ -151,7 +173,7 @@ def _find_complete_from(stateful: FirstStatefulNode, stored: StoredState) -> int
 
 
 def _express(meaning: str, values: Sequence[Value]) -> str | None:
-    """Return an expression over stored values; None if it reads a field that they lack."""
+    """Return an expression over stored values that has some meaning, or None if that needs a field which they lack."""
     numbers = {value.meaning: number for number, value in enumerate(values) if FIELD in value.meaning}
     if meaning in numbers:
         return name_stored(numbers[meaning])
@@ -162,6 +184,7 @@ def _express(meaning: str, values: Sequence[Value]) -> str | None:
 
 
 def _follow_partials(node: Total, columns: Sequence[str], inputs: Lacks) -> Iterator[tuple[str, Lack]]:
+    """Yield the partial results of a total that follow from inputs which lack events, each with what it lacks."""
     for column in columns:
         partials = (
             node.partials[one] for one in columns_in(column, node.select.get(column, "")) if one in node.partials
@@ -172,6 +195,7 @@ def _follow_partials(node: Total, columns: Sequence[str], inputs: Lacks) -> Iter
 
 
 def _adapt_totals(stateful: FirstStatefulNode, stored: StoredState, target: FrozenContents) -> Adaptation | None:
+    """Return how stored totals give the totals of a node, or None if their groups are too coarse."""
     own_groups = {group for group in target.groups if any(value.needs_group(group) for value in target.values)}
     if not set(target.groups) - own_groups <= set(stored.contents.groups):
         return None
@@ -193,16 +217,17 @@ def _adapt_totals(stateful: FirstStatefulNode, stored: StoredState, target: Froz
     return Adaptation(stored.contents, expressions, lacks, stored.complete_from, own_columns)
 
 
-def _find_offers(wanted: Value, stored: StoredState, target: FrozenContents) -> _Offers:
+def _find_offers(needed: Value, stored: StoredState, target: FrozenContents) -> _Offers:
+    """Return the stored values that have the meaning and the type of a value of the node."""
     source = stored.contents
-    if source.has_other_groups(target) and not wanted.merge and wanted.meaning not in target.groups:
+    if source.has_other_groups(target) and not needed.merge and needed.meaning not in target.groups:
         return {}
     # A count of rows also counts the values of a required column, which may allow null by now.
-    meaning = assume_required(wanted.meaning, source.required_fields)
+    meaning = assume_required(needed.meaning, source.required_fields)
     return {
         stored.find_lack(number): number
         for number, value in enumerate(source.values)
-        if value.sql_type == wanted.sql_type and assume_required(value.meaning, source.required_fields) == meaning
+        if value.sql_type == needed.sql_type and assume_required(value.meaning, source.required_fields) == meaning
     }
 
 

@@ -36,7 +36,7 @@ def read_active_alerts(rows: KeyspaceReader, rule: str) -> list[Alert]:
 
 
 async def mark_replacement(kafka: KafkaSettings, plan: TopicPlan, view: str, generation: int) -> None:
-    """Tell a view that its predecessor sends no more alerts. Otherwise like `hand_over_alerts`."""
+    """Tell a view that the version which it replaces sends no more alerts. It does no harm to repeat this."""
     partitions = range(partition_counts(kafka, {plan.topic})[plan.topic])
     await _publish_marks(kafka, plan, view, generation, [(partition, AlertMark()) for partition in partitions])
 
@@ -44,7 +44,7 @@ async def mark_replacement(kafka: KafkaSettings, plan: TopicPlan, view: str, gen
 async def hand_over_alerts(
     kafka: KafkaSettings, plan: TopicPlan, view: str, generation: int, alerts: Sequence[Alert]
 ) -> None:
-    """Publish the marks into the view's shuffle topic, which has this plan. It does no harm to repeat this.
+    """Publish a view's active alerts as marks into its shuffle topic, whose plan is ``plan``. This may be repeated.
 
     Raises:
         PublishError, TransportError: Kafka does not answer.
@@ -63,6 +63,7 @@ async def _publish_marks(
 
 
 def _divide(view: PlannedView, alerts: Sequence[Alert], partitions: int) -> Iterator[tuple[int, AlertMark]]:
+    """Yield the marks of each partition: those with its alerts, and then one that ends the list."""
     keys = pa.table({"key": pa.array([alert.key for alert in alerts], pa.large_string())})
     targets = hash_rows(keys, ["key"]) % (1 if has_alerts_in_one_task(view) else partitions)
     for partition in range(partitions):

@@ -139,7 +139,7 @@ class ViewComparison:
 
     def find_dropped_time(self) -> int:
         """Return the time in ms before which a retention of the view has removed rows from its table; 0 if none has."""
-        retention_ms = self.edit.former.retention_ms if self.edit else 0
+        retention_ms = self.edit.deployed.retention_ms if self.edit else 0
         return max(self.last.dropped_before_ms, retention_ms and self.sources.settings.clients.now_ms() - retention_ms)
 
     def may_have_unwritten_frozen_rows(self) -> bool:

@@ -1,4 +1,8 @@
-"""Decides which of the views that a restore rebuilds continue their state in a snapshot, instead of computing it."""
+"""Decides whether a view that a restore rebuilds can continue its state in a snapshot.
+
+That is quicker than computing it, and keeps the results of expired events. It needs the records that its tables have got since
+the snapshot. `unchanged_views` answers the same question for the checkpoints of the workers.
+"""
 
 import copy
 from collections.abc import Iterator, Sequence
@@ -23,7 +27,7 @@ from fluvial.stream_apps.views.tables.history import TableHistory
 def plan_continuation(
     source: SnapshotViews, name: str, tables: Sequence[TablePlanner], sources: PlanSources
 ) -> Continuation | Obstacle:
-    """Return how a view continues, or why it is computed again."""
+    """Return how a view continues its state in a snapshot, or why it is computed again."""
     loader = source.loader
     if name not in loader.views:
         return Obstacle(loader.obstacles[name])
@@ -53,7 +57,7 @@ def plan_continuation(
     ):
         return Obstacle("the snapshot is of another version of DuckDB")
     rebuild = source.renames.rename_frozen_rows(name, snapshot.deployment.view_rebuild(name))
-    return Continuation(view, snapshot.summary.id, rebuild, gaps, former_view=stored_view if is_renamed else None)
+    return Continuation(view, snapshot.summary.id, rebuild, gaps, deployed_view=stored_view if is_renamed else None)
 
 
 def list_reused_names(view: PlannedView, tables: Sequence[TablePlanner]) -> list[str]:
@@ -62,7 +66,7 @@ def list_reused_names(view: PlannedView, tables: Sequence[TablePlanner]) -> list
         name
         for table in tables
         for name in view.fields_of(table.step.table.name)
-        if name in table.inputs.former.edit.cleared_names
+        if name in table.inputs.deployed.edit.cleared_names
     ]
 
 
@@ -76,7 +80,7 @@ def would_lose_results(view: PlannedView, expired: Sequence[ExpiredEvents], now_
 
 
 def find_readable_end(inputs: TableInputs, replayed: ListedTable, log: Log) -> int | None:
-    """Return up to where the log has the records that a partition has got since the snapshot; None if it lacks some."""
+    """Return the offset up to which a partition can read what it has got since the snapshot; None if some of it is gone."""
     number = replayed.partition
     next_offset = replayed.component["next_offset"]
     is_same_log = (replayed.topic, replayed.topic_id) == (inputs.table.task_topic, log.topic_id)
@@ -84,40 +88,40 @@ def find_readable_end(inputs: TableInputs, replayed: ListedTable, log: Log) -> i
         return None
     history = TableHistory.from_json(replayed.component["history"])
     numbers = (history.event_base, history.router_generation)
-    present = inputs.former.partitions[number].history
+    present = inputs.deployed.partitions[number].history
     if numbers == (present.event_base, present.router_generation):
         return log.end_offsets[number]
-    # The seeds of an interrupted run ignore what the former routers have written since, so the views must not read that.
+    # The seeds of an interrupted run ignore what the previous routers have written since, so the views must not read that.
     task = dict(enumerate(_list_interrupted_tasks(inputs))).get(number)
     if task is not None and numbers == (task.event_base, task.router_generation) and next_offset <= task.end_offset:
         return task.end_offset
     return None
 
 
-def list_former_tasks(inputs: TableInputs) -> tuple[ReplacedTask, ...]:
-    """Return `TableRebuild.former_tasks` for a table that is rebuilt."""
+def list_replaced_tasks(inputs: TableInputs) -> tuple[ReplacedTask, ...]:
+    """Return where the tasks of a rebuilt table have ended, so that a repetition of the command can read up to there."""
     if not (inputs.table.division.is_routed and _follows_log(inputs)):
         return ()
     return _list_interrupted_tasks(inputs) or tuple(
         ReplacedTask(one.history.event_base, one.history.router_generation, end_offset)
-        for one, end_offset in zip(inputs.former.partitions, inputs.former.log.end_offsets, strict=True)
+        for one, end_offset in zip(inputs.deployed.partitions, inputs.deployed.log.end_offsets, strict=True)
     )
 
 
 def _list_interrupted_tasks(inputs: TableInputs) -> tuple[ReplacedTask, ...]:
-    """Return the former tasks of the last rebuild, if the table still has the rows of its seeds."""
+    """Return the tasks that the last rebuild has replaced, if the table still has the rows of its seeds."""
     last = inputs.last_rebuild
-    return last.former_tasks if last.is_waiting and inputs.former.restored is None else ()
+    return last.former_tasks if last.is_waiting and inputs.deployed.restored is None else ()
 
 
 def _follows_log(inputs: TableInputs) -> bool:
     """Return whether each partition of a table gets the records and marks of its log, like a worker."""
-    return inputs.has_former_log and not inputs.skips_expiry and not inputs.recipe.redistributes
+    return inputs.has_same_log and not inputs.skips_expiry and not inputs.recipe.redistributes
 
 
 def _reads_expiry_marks(inputs: TableInputs) -> bool:
     """Return whether the seeds of a table may have a later horizon than its stored rows."""
-    reads_log = inputs.recipe.is_rebuilt and inputs.has_former_log
+    reads_log = inputs.recipe.is_rebuilt and inputs.has_same_log
     return reads_log and bool(inputs.table.retention_ms) and not inputs.skips_expiry
 
 
@@ -126,13 +130,14 @@ def _compare_horizons(loader: StateLoader, inputs: TableInputs) -> list[tuple[Li
     loaded = [partition.table for partition in loader.tables[inputs.table.name]]
     loaded_horizons = [TableHistory.from_json(one.component["history"]).horizon_ms for one in loaded]
     # A table that was dropped has lost its tasks.
-    horizons = [one.history.horizon_ms for one in inputs.former.partitions] or [0] * len(loaded)
+    horizons = [one.history.horizon_ms for one in inputs.deployed.partitions] or [0] * len(loaded)
     if loader.is_divided:  # each task has got the latest one
         return [(loaded[0], max(horizons) - max(loaded_horizons))]
     return [(one, horizons[one.partition] - loaded_horizons[one.partition]) for one in loaded]
 
 
 def _find_obstacles(source: SnapshotViews, view: PlannedView, tables: Sequence[TablePlanner]) -> Iterator[str]:
+    """Yield the changes of its tables that keep a view from continuing the snapshot."""
     yield from (f"the snapshot has a dropped column under the name {name}" for name in list_reused_names(view, tables))
     for table in tables:
         name = table.step.table.name
@@ -149,12 +154,15 @@ def _find_obstacles(source: SnapshotViews, view: PlannedView, tables: Sequence[T
 
 
 def _has_deletion_marks(inputs: TableInputs) -> bool:
-    """Return whether a log that is new or set back may have one. Workers would read it with another `event_base`."""
-    former = inputs.former
-    if former.step.table.division.is_routed or not any(former.log.end_offsets):  # tasks begin at the end of theirs
+    """Return whether a log that is new or set back may have the mark of a ``DELETE``.
+
+    Workers would read such a mark with another `event_base`, and so delete other events.
+    """
+    deployed = inputs.deployed
+    if deployed.step.table.division.is_routed or not any(deployed.log.end_offsets):  # tasks begin at the end of theirs
         return False
-    components = [component for _, name, component in former.list_components() if name == former.step.name]
+    components = [component for _, name, component in deployed.list_components() if name == deployed.step.name]
     if inputs.recipe.log == "truncated":
-        components += former.own_components
+        components += deployed.own_components
     spans = (span for component in components for span in TableHistory.from_json(component["history"]).deletions)
-    return any(span.mark_offset >= min(former.log.first_offsets) for span in spans)
+    return any(span.mark_offset >= min(deployed.log.first_offsets) for span in spans)

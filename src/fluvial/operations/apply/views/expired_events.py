@@ -1,7 +1,7 @@
-"""Finds the frozen states with which a new or rebuilt view begins. For plan and apply alike.
+"""Finds the frozen states with which a new or rebuilt view begins. Planning and seeding both use it.
 
-A first stateful node can take the state of any view that has all it needs. A state that lacks some of its columns must be the
-view's own.
+When events expire, the first stateful node over their table keeps what it has computed from them, as a frozen state. A new node
+can take the state of any view that has all it needs. A state that lacks some of its columns must be the view's own.
 """
 
 from collections.abc import Iterator, Mapping
@@ -36,11 +36,18 @@ from fluvial.stream_apps.worker.shared_state import SOURCE_HISTORY
 
 @dataclass(frozen=True, slots=True)
 class FrozenSource:
-    """A view whose checkpoint has a frozen state, or a table whose list has one.
+    """One frozen state in one partition, which the checkpoint of a view or the list of a table has.
 
     Attributes:
-        adaptation: None if the state is of an equal node, and lacks no column.
-        is_overtaken: a replay has continued its table, and the state follows with `OvertakenPartition.removals`.
+        name: the name of the step that has it.
+        horizon_ms: it has the events before this time.
+        next_offset: the offset at which it was stored.
+        complete_from: the time in µs from which it has all time buckets; None if it has dropped none.
+        began_late: whether its view began after events had expired, and so lacks these.
+        stored_digest: the digest of the node that has made it.
+        is_overtaken: whether a replay has continued its table. The state then follows with `OvertakenPartition.removals`.
+        stored: what its values mean, if the checkpoint says so.
+        adaptation: how it fits the new node. It is None if the state is of an equal node, and lacks no column.
     """
 
     partition: int
@@ -61,19 +68,21 @@ class FrozenSource:
 
 
 class ExpiredEvents:
-    """What is left of those of one table. Blocking. ``horizons`` is by partition, and by default that of the checkpoints.
+    """The frozen states that are left of the expired events of one table. Its methods block.
+
+    ``horizons`` has the time before which the events of each partition have expired. By default, the checkpoints tell it.
 
     Attributes:
-        horizon_ms: the latest one. Whoever moves the table and its frozen states further updates it.
+        horizon_ms: the latest of these times. Whoever moves the table and its frozen states further updates it.
     """
 
     def __init__(self, inputs: TableInputs, horizons: Mapping[int, int] | None = None) -> None:
         self._inputs = inputs
-        self._former = inputs.former
+        self._deployed = inputs.deployed
         self._recipe = inputs.recipe
-        self._load_components = cache(inputs.former.load_components)
+        self._load_components = cache(inputs.deployed.load_components)
         if horizons is None:
-            horizons = {one.number: one.history.horizon_ms for one in inputs.former.partitions}
+            horizons = {one.number: one.history.horizon_ms for one in inputs.deployed.partitions}
         self._horizons = {number: horizon_ms for number, horizon_ms in horizons.items() if horizon_ms}
         self._chosen: dict[Node, dict[int, FrozenSource]] = {}
         self.table_name = inputs.table.name
@@ -93,8 +102,10 @@ class ExpiredEvents:
 
     def _find_digest(self, stateful: FirstStatefulNode) -> str:
         """Return the digest under which the state of a node is stored. It is another one if a column is renamed."""
-        former_digest = stateful.compute_former_digest({new: old for old, new in self._former.edit.new_names.items()})
-        return former_digest if self._find_sources(former_digest) else stateful.digest
+        old_digest = stateful.compute_digest_with_old_names(
+            {new: old for old, new in self._deployed.edit.new_names.items()}
+        )
+        return old_digest if self._find_sources(old_digest) else stateful.digest
 
     def find_frozen_times(self, view: PlannedView) -> FrozenTimes:
         """Return from when the frozen states of a view are complete in all partitions."""
@@ -116,7 +127,7 @@ class ExpiredEvents:
         return lacks
 
     def has_own_state(self, stateful: FirstStatefulNode) -> bool:
-        """Return whether the view of a node has had that node so far."""
+        """Return whether the state with which a node begins comes from its own view or from its table."""
         sources = self._choose_sources(stateful).values()
         return bool(sources) and all(map(partial(self._is_own, stateful), sources))
 
@@ -124,12 +135,12 @@ class ExpiredEvents:
         return source.name in (stateful.part.name, self._recipe.step.name)
 
     def _has_begun_late(self, view: PlannedView, stateful: FirstStatefulNode) -> bool:
-        components = (component for _, name, component in self._former.list_components() if name == view.name)
+        components = (component for _, name, component in self._deployed.list_components() if name == view.name)
         late_digests = {digest for component in components for digest in component.get(LATE_NODES, ())}
         return not late_digests.isdisjoint(list_stored_forms(self._find_digest(stateful)))
 
     def load_source(self, stateful: FirstStatefulNode, number: int) -> tuple[FrozenSource, Component]:
-        """Return what has the state of a continued node, in a partition with a horizon.
+        """Return the source of the state of a continued node in a partition with a horizon, and its loaded component.
 
         Raises:
             ChangeError: it cannot be read.
@@ -159,7 +170,7 @@ class ExpiredEvents:
 
     def _list_dropped_fields(self, source: FrozenSource) -> set[str]:
         """Return the fields of a state whose names now belong to new columns. It may be restored from before the drop."""
-        return source.stored.contents.field_types.keys() & self._former.edit.cleared_names if source.stored else set()
+        return source.stored.contents.field_types.keys() & self._deployed.edit.cleared_names if source.stored else set()
 
     def _rank_for(self, stateful: FirstStatefulNode, source: FrozenSource) -> tuple[float, ...]:
         is_adapted = source.adaptation is not None
@@ -167,13 +178,14 @@ class ExpiredEvents:
         return source.began_late, completeness, len(source.lacks), is_adapted, not self._is_own(stateful, source)
 
     def _adapt(self, stateful: FirstStatefulNode, source: FrozenSource) -> FrozenSource | None:
+        """Return a source with its adaptation to a node, or None if the node cannot begin with it."""
         if source.stored is None:
             return None
         # The state has the new names if an interrupted run has made it.
-        renames = self._former.edit.new_names.items()
-        former_names = {name: name + ABSENT_SUFFIX for name in self._list_dropped_fields(source)}
-        former_names |= {new: old for old, new in renames if old in source.stored.contents.field_types}
-        adaptation = plan_adaptation(stateful, source.stored, former_names)
+        renames = self._deployed.edit.new_names.items()
+        old_names = {name: name + ABSENT_SUFFIX for name in self._list_dropped_fields(source)}
+        old_names |= {new: old for old, new in renames if old in source.stored.contents.field_types}
+        adaptation = plan_adaptation(stateful, source.stored, old_names)
         if adaptation is None or (
             adaptation.lacks and not (self._is_own(stateful, source) and can_lack(stateful, adaptation))
         ):
@@ -185,7 +197,7 @@ class ExpiredEvents:
 
     @cached_property
     def _candidates(self) -> list[FrozenSource]:
-        """All states, the preferred ones first."""
+        """All frozen states that fit the events and the keys of the table, the preferred ones first."""
         return sorted(self._list_candidates(), key=self._rank) if self._horizons and self._keeps_groups() else []
 
     def _find_sources(self, digest: str) -> dict[int, FrozenSource]:
@@ -194,7 +206,7 @@ class ExpiredEvents:
 
     @cached_property
     def _sources(self) -> dict[str, dict[int, FrozenSource]]:
-        """By the digest of a node, and by partition."""
+        """The most preferred states that can be loaded, by the digest of their node and then by partition."""
         sources: dict[str, dict[int, FrozenSource]] = {}
         for source in self._candidates:
             own = sources.setdefault(source.stored_digest, {})
@@ -204,12 +216,12 @@ class ExpiredEvents:
 
     def _keeps_groups(self) -> bool:
         """Return whether the same events count, under the same record keys."""
-        former = self._former
+        deployed = self._deployed
         stateful = self._recipe.step
         # A restore repeats the edits since its snapshot at once. One by one, new checks have left the frozen states as they were.
-        keeps_events = former.edit.keeps_keys_and_times if former.restored else former.edit.keeps_events
+        keeps_events = deployed.edit.keeps_keys_and_times if deployed.restored else deployed.edit.keeps_events
         has_same_rules = not self._recipe.converts or keeps_events
-        has_same_key = former.record_key in ("", stateful.describe()["record key"])
+        has_same_key = deployed.record_key in ("", stateful.describe()["record key"])
         return has_same_rules and has_same_key
 
     def _list_candidates(self) -> Iterator[FrozenSource]:
@@ -222,36 +234,42 @@ class ExpiredEvents:
 
     def _list_holders(self) -> Iterator[tuple[int, str, Component]]:
         """Yield the partition, name and state of everything that may have frozen states."""
-        former = self._former
+        deployed = self._deployed
         table = self._recipe.step.name
-        yield from ((one.number, table, one.component) for one in (*former.partitions, *former.overtaken.values()))
+        yield from ((one.number, table, one.component) for one in (*deployed.partitions, *deployed.overtaken.values()))
         # The present views have divided their events otherwise than rows that are restored from other tasks.
-        if not (former.restored and former.has_other_topic):
-            yield from (one for one in former.list_components() if one[1] != table)
+        if not (deployed.restored and deployed.has_other_topic):
+            yield from (one for one in deployed.list_components() if one[1] != table)
 
     def _is_overtaken(self, component: Component, number: int) -> bool:
-        table = self._former.overtaken.get(number)
+        table = self._deployed.overtaken.get(number)
         if table is None or SOURCE_HISTORY in component or (self._recipe.converts and table.removals):
             return False
         return (component["next_offset"], component[FROZEN_AT]) == (table.next_offset, table.history.horizon_ms)
 
     def _can_reach_horizon(self, component: Component, number: int) -> bool:
-        """A view that is behind has a fork of the table. With the log, that gives the events which have expired since."""
+        """Return whether a state has all expired events, or can get them.
+
+        A view that is behind has a fork of the table. With the log, that gives the events which have expired since.
+        """
         missed_ms: int = self._horizons.get(number, 0) - component[FROZEN_AT]
-        can_read_on = self._inputs.has_former_log and not self._recipe.converts
+        can_read_on = self._inputs.has_same_log and not self._recipe.converts
         if missed_ms > 0 and SOURCE_HISTORY in component and can_read_on:
             return bool(self._inputs.available_offsets[number] <= component["next_offset"])
         return missed_ms == 0
 
     def _rank(self, source: FrozenSource) -> tuple[float, ...]:
-        """A list precedes views, because these may have lost files then. The newest state has applied the most erasures."""
+        """Return the place of a state in the order of preference.
+
+        A table's list precedes views, because these may have lost files then. The newest state has applied the most erasures.
+        """
         is_of_view = source.name != self._recipe.step.name
         return source.began_late, is_of_view, rank_completeness(source.complete_from), -source.next_offset
 
     def _load_intact(self, source: FrozenSource) -> Component | None:
-        """Return None if its checkpoint or one of the state's files is lost."""
+        """Return the component with a state, or None if its checkpoint or one of the state's files is lost."""
         if source.name == self._recipe.step.name:
-            partitions = self._former.overtaken if source.is_overtaken else self._former.partitions
+            partitions = self._deployed.overtaken if source.is_overtaken else self._deployed.partitions
             component = partitions[source.partition].component
         else:
             component = self._load_components(source.name).get(source.partition, {})

@@ -1,7 +1,8 @@
-"""What a new or rebuilt view gets instead of the expired events of its tables. For plan and apply alike.
+"""Works out what a new or rebuilt view loses because events have expired. Planning and seeding both use it.
 
-Its first stateful nodes begin with frozen states, and its scans with the frozen rows of other views.
-Old rows that do not follow from these stay in Cassandra.
+Three things stand in for these events. The view's first stateful nodes begin with frozen states, which `expired_events` finds.
+Its scans of other views begin with the old rows in their Cassandra tables. And its own old rows that follow from neither stay
+in Cassandra as they are: these are its frozen rows. Whatever is still missing is a loss that the plan shows.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -36,7 +37,7 @@ _EVENTS_OF_NEW_COLUMNS = (
 
 
 class _LostShare(str):
-    """The loss in a `Change` which says that computed rows lack their expired events."""
+    """The text of a loss which says that computed rows lack their expired events. Its type lets a later check find it."""
 
     __slots__ = ()
 
@@ -60,13 +61,14 @@ class _Outcome:
 class ExpiredInput:
     """What the expired events of its tables mean for a view that begins now.
 
-    ``continued`` has the views whose running state it shares. Without ``histories``, it takes no rows from any table.
+    ``histories`` says which Cassandra tables it can take rows from; without them it takes none. ``continued`` names the views
+    whose running state it shares.
 
     Attributes:
-        frozen_rows: those that it does not compute.
-        lacks_events: whether the others may lack expired events in all columns.
-        lacks: otherwise, what single columns lack in them.
-        cutoffs: the rows that it takes from the tables of the views which it computes again, by their names.
+        frozen_rows: the rows that it does not compute.
+        lacks_events: whether the computed rows may lack expired events in all columns.
+        lacks: otherwise, the events that single columns of these rows lack, by the name of the column.
+        cutoffs: the rows that it takes from the table of each scanned view which it computes again, by the name of that view.
     """
 
     def __init__(
@@ -104,7 +106,10 @@ class ExpiredInput:
             self._bounds = {view.output_by_name[kept.column]: 1000 * kept.before_ms}
 
     def _find_better_rows(self) -> FrozenRows | None:
-        """Return further rows that stay as they are, because a column would lack events there. A count would be 0, not null."""
+        """Return a wider range of frozen rows, if the table has good values where a computed column would lack events.
+
+        Computing these rows would give a count of 0 instead of null, which nobody could tell from a true value.
+        """
         history = self._history
         table = history.table
         if not self.lacks or table is None or not history.is_readable or table.replaced_because:
@@ -119,9 +124,8 @@ class ExpiredInput:
         ]
         return max(later, key=lambda rows: rows.before_ms, default=None)
 
-    # --- scanned views
-
     def _follow_scan(self, scan: ViewScan, histories: ViewHistories, continued: Collection[str]) -> None:
+        """Record from when a scanned view gives all of its rows, and what its columns lack."""
         name = scan.view_name
         history = histories.get(name, ViewHistory())
         if name in continued:
@@ -157,10 +161,12 @@ class ExpiredInput:
             return {}
         return {columns[missing[0].column]: 1000 * max(rows.before_ms for rows in missing)}
 
-    # --- its own nodes
-
     def _choose_outcome(self) -> _Outcome:
-        """Let only new columns lack events. Otherwise it is better to keep some more rows as they are, if that suffices."""
+        """Decide whether single columns or whole rows do without expired events.
+
+        Only new columns may lack them. If an existing column would, it is better to keep some more rows as they are, provided
+        that this suffices.
+        """
         view = self._view
         frozen = {digest: time for table in self._tables for digest, time in table.find_frozen_times(view).items()}
         node_lacks = {stateful: one for table in self._tables for stateful, one in table.find_lacks(view).items()}
@@ -177,6 +183,10 @@ class ExpiredInput:
         return by_column if by_row.lacks_events else by_row
 
     def _compute(self, frozen: FrozenTimes, node_lacks: Mapping[Node, Lacks], *, excuses_branches: bool) -> _Outcome:
+        """Return which rows are complete if the nodes begin with some frozen states.
+
+        With ``excuses_branches``, aggregates that are computed beside the others may lack events in their own columns only.
+        """
         view = self._view
         given = dict(self._scan_bounds)
         origins = {**self._scan_lacks, **node_lacks}
@@ -205,19 +215,18 @@ class ExpiredInput:
 
     @property
     def _has_changing_frozen_rows(self) -> bool:
+        """Whether late events or joined rows could still have changed some of the frozen rows."""
         frozen = self.frozen_rows
         settled = self._settled_rows
         return frozen is not None and (settled is None or settled.before_ms < frozen.before_ms)
 
     def keeps_frozen_rows(self, table: TableChange) -> bool:
-        """Return whether they stay in the view's table, and can be told from the others."""
+        """Return whether the frozen rows stay in the view's table, and can be told from the computed ones."""
         return self.frozen_rows is not None and table.keeps_column(self.frozen_rows.column)
-
-    # --- descriptions
 
     @property
     def counted_ranges(self) -> set[RowRange]:
-        """The rows whose numbers its descriptions may have."""
+        """The ranges of rows that must be counted for its descriptions."""
         frozen = self.frozen_rows
         return {RowRange(None, frozen), RowRange(self._settled_rows, frozen), RowRange(frozen, self._reached_rows)}
 
@@ -228,7 +237,10 @@ class ExpiredInput:
         return name_old_rows(self._view, completeness.bounds[self._view.nodes[-1]] or {})
 
     def list_effects(self, table: TableChange | None, counts: ViewLosses | None = None) -> list[str]:
-        """Return what happens. ``table`` is the change of the view's table, or None for a new view."""
+        """Return the texts that say where its old rows come from.
+
+        ``table`` is the change of the view's table, or None for a new view.
+        """
         effects = [f"take {_describe_rows(rows)} from the table of view {name}" for name, rows in self.cutoffs.items()]
         if table is None:
             return effects + list(self._list_gaps_of_new_view())
@@ -258,11 +270,11 @@ class ExpiredInput:
             yield f"further changes of {_describe_rows(rows)} in view {name}, by late events or joined rows"
 
     def list_restored_rows(self) -> list[str]:
-        """Like `list_effects`, for an undo."""
+        """Return the texts that say where its old rows come from during an undo."""
         return [f"take {_describe_rows(self.frozen_rows)} from the snapshot"] if self.frozen_rows else []
 
     def list_losses(self, table: TableChange, counts: ViewLosses | None = None) -> dict[str, str]:
-        """Return each loss of a rebuilt view, and what it needs unless it is accepted. Without that, a confirmation suffices."""
+        """Return each loss of a rebuilt view with what the user must do about it. If that is empty, a confirmation suffices."""
         losses = dict.fromkeys(self._list_missed_changes(), "")
         frozen = self.frozen_rows
         if self.lacks_events:
@@ -283,9 +295,10 @@ class ExpiredInput:
         return losses
 
     def list_losses_of_new_columns(self, counts: ViewLosses | None) -> dict[str, str]:
-        """Like `list_losses`, for added columns and those of a new view, if they would count fewer events than the others.
+        """Return the losses of new columns that would count fewer events than the others, in the form of `list_losses`.
 
-        Readers cannot see that, and ``sum(x) / count(*)`` would give a mean that was never true.
+        All columns of a new view are new. Readers cannot see such a loss, and ``sum(x) / count(*)`` would give a mean that was
+        never true.
         """
         if self._history.table is None and self.lacks_events and self._has_whole_totals():
             return {_LostShare.of(self._events, "some of its columns", self._locate(counts)): _EVENTS_OF_NEW_COLUMNS}

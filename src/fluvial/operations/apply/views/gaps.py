@@ -61,7 +61,7 @@ class InputGaps:
 
     def list_accepted(self, rebuild: Rebuild) -> list[AcceptedLoss]:
         """Return the gaps that the user has accepted for an earlier rebuild, and need not accept again."""
-        gaps = [gap for table in self._tables for gap in table.list_former_gaps(self._view)]
+        gaps = [gap for table in self._tables for gap in table.list_known_gaps(self._view)]
         # Kafka has lost the record of that consent, but no table gets a gap without one.
         has_record = self._comparison.has_state or self._view.name in self._deployed.deployment.rebuilds
         if self._comparison.options.restored and not has_record:

@@ -22,11 +22,14 @@ from fluvial.stream_apps.views.saved.history import read_declared_history
 
 _ACCEPT = "`fluvial apply --incomplete` goes on without them"
 _BACKUP = f"its frozen rows from a backup: of the storage (`fluvial storage restore`), or of Cassandra. {_ACCEPT}"
-_FORMER_DECLARATION = f"its frozen rows: first run `fluvial apply` with the declaration that they have. {_ACCEPT}"
+_DEPLOYED_DECLARATION = f"its frozen rows: first run `fluvial apply` with the declaration that they have. {_ACCEPT}"
 
 
 class LostTable:
-    """The table of a view that lacks rows. Creating it blocks. ``losses`` are those of the view."""
+    """The Cassandra table of a view that lacks rows, and the refill that brings them back.
+
+    ``losses`` says what the view has lost. Creating it blocks.
+    """
 
     def __init__(
         self, settings: Settings, storage: FileStorage | None, view: PlannedView, losses: Sequence[Loss]
@@ -65,7 +68,7 @@ class LostTable:
         return Change(self.refill.view, "restore", self.refill.generation, (self.reason,), effects, losses=losses)
 
     def list_losses(self, frozen: FrozenRows | None) -> dict[str, str]:
-        """Return what the refill deletes, or what a rebuild with frozen rows lacks; see `ExpiredInput.list_losses`."""
+        """Return what the refill deletes, or what a rebuild with frozen rows lacks, in the form of `ExpiredInput.list_losses`."""
         if self._unknown_rows:
             cause = "a backup of Cassandra brings back rows that the view has deleted since"
             return {f"the rows that only its Cassandra table has ({self._unknown_rows:,}): {cause}": ""}
@@ -73,7 +76,9 @@ class LostTable:
             return {}
         rows = f"the rows whose {frozen.column} is before {iso_from_ms(frozen.before_ms)}"
         if not self.refill.writes_rows:
-            return {f"any of {rows} {CASSANDRA_LOSS}, because they have other columns or options": _FORMER_DECLARATION}
+            return {
+                f"any of {rows} {CASSANDRA_LOSS}, because they have other columns or options": _DEPLOYED_DECLARATION
+            }
         if not self._gap:
             return {}
         saved_ms = self._history.saved.saved_ms
@@ -89,6 +94,6 @@ class LostTable:
 
 
 def _require_own_storage(settings: Settings) -> None:
-    """A storage that is not mounted, or a wrong setting, must not make the user accept a loss."""
+    """Raise an error if the storage is not the deployment's. A wrong setting must not make the user accept a loss."""
     if count_partitions(settings.kafka, settings.kafka.topic(checkpoint_topic(settings.worker.group))):
         open_checkpoints(settings).check_storage()

@@ -86,8 +86,8 @@ class ViewPlanner:
         comparison = self.comparison
         if comparison.last.unpublished_state == PRESENT_STATE and self.view.declared.renames:
             return not comparison.table.is_missing  # the seeds of the interrupted run have all rows, with the new names
-        if version.former_view is not None and comparison.old_names:
-            return comparison.edit is not None and comparison.edit.former == version.former_view.layout
+        if version.deployed_view is not None and comparison.old_names:
+            return comparison.edit is not None and comparison.edit.deployed == version.deployed_view.layout
         return not (comparison.table.alters or comparison.table.is_missing)
 
     def follow(self, outcome: Continuation | Obstacle | None) -> None:

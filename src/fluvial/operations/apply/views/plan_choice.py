@@ -1,4 +1,8 @@
-"""Chooses the plan of a view that begins after events have expired."""
+"""Chooses the plan of a view that begins after events have expired.
+
+Plans differ in their first stateful nodes, and so in the frozen states that they can continue. The quickest plan is taken
+unless another one keeps more results, or shares more work with the running views.
+"""
 
 from collections.abc import Collection, Sequence
 from functools import cache
@@ -21,9 +25,9 @@ def choose_plan(
     digests: Collection[str],
     now_ms: int,
 ) -> PlannedView:
-    """Return the plan that loses the least. Among these, it shares the most of the plans with some digests, and is the newest.
+    """Return the plan that loses the least, and among these the one that scans the most running plans.
 
-    ``table`` is the change of the view's table, or None for a new view.
+    ``digests`` are the digests of the running plans. ``table`` is the change of the view's table, or None for a new view.
     """
 
     @cache

@@ -30,7 +30,7 @@ from fluvial.stream_apps.plan.views.step import HAS_IDS_BY_KEY, TABLE_PREFIX
 _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
 _FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
 _NEW_IDS = "give its rows ids that later edits keep"
-_DIFFERENCES = "write only the rows that differ from the former ones"
+_DIFFERENCES = "write only the rows that differ from the previous ones"
 _MIXED_ROWS = HarmlessLoss("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
 _MISSING_ROWS = HarmlessLoss(
     "its rows for a while: with --no-wait, the new Cassandra table is incomplete until they are written"
@@ -133,7 +133,7 @@ class RebuildPlanner:
             losses=[*(f"what follows from {loss.description}" for loss in new_losses), *continuation.gaps.values()],
             needs=[NEEDS[loss.kind] for loss in new_losses],
         )
-        if continuation.former_view and table.replaced_because:
+        if continuation.deployed_view and table.replaced_because:
             text.losses.append(self._describe_replacement())
         rebuild = replace(
             self._rebuild,
@@ -232,7 +232,7 @@ class RebuildPlanner:
         if kept_generation is not None:
             text.effects.append(_DIFFERENCES)
         else:
-            text.effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
+            text.effects.append(f"delete the {'other ' if expired.frozen_rows else ''}previous rows in the end")
         if not self._options.waits:
             text.losses.append(_MIXED_ROWS)
 
@@ -300,7 +300,7 @@ class RebuildPlanner:
         options = self._options
         damage = self._damage
         name = self._view.name
-        has_same_layout = comparison.edit is not None and comparison.edit.former == self._view.layout
+        has_same_layout = comparison.edit is not None and comparison.edit.deployed == self._view.layout
         if not has_same_layout or comparison.table.alters or comparison.old_names or not options.waits:
             return False
         is_repair = bool(options.restored or options.restored_rows or damage.emptied or damage.widened)

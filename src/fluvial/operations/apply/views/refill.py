@@ -96,11 +96,11 @@ def _write_history(settings: Settings, catalog: Catalog, refill: Refill, report:
         if not is_as_planned or (history.gap and not refill.has_gap):
             raise ChangeError(f"the rows of {refill.view} are no longer available as planned", hint=APPLY_HINT)
         history.read_entries(merge.add)
-        former_rows = chain(merge.read_deleted_rows(), merge.read_unknown_rows() if refill.is_exact else ())
+        old_rows = chain(merge.read_deleted_rows(), merge.read_unknown_rows() if refill.is_exact else ())
 
         async def write() -> str:
             writer = _TableWriter(settings, session, catalog.results[refill.view], layout)
-            await writer.delete(former_rows)
+            await writer.delete(old_rows)
             for entries in merge.read_rows():
                 await writer.write(entries)
                 report(ProgressUpdate(refill.view, f"writing its rows: {writer.row_count:,}"))
@@ -114,7 +114,7 @@ def _write_history(settings: Settings, catalog: Catalog, refill: Refill, report:
 
 
 class _TableWriter:
-    """Writes entries as a sink writes their records: with their versions, their time to live, and their series."""
+    """Writes saved rows as a sink writes their records: with their versions, their time to live, and their series."""
 
     def __init__(self, settings: Settings, session: Any, result: ResultTable, layout: ViewLayout) -> None:
         keyspace = settings.cassandra.keyspace

@@ -15,7 +15,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import ID_KEY
 
-# The former version may read so many further records in a partition before it ends.
+# The previous version may read so many further records in a partition before it ends.
 MAX_FURTHER_RECORDS = 1 << 32
 # Offsets and resizes keep the other half of the versions in a generation.
 MAX_VERSION_BASE = MAX_OFFSET // 2
@@ -24,10 +24,10 @@ MAX_VERSION_BASE = MAX_OFFSET // 2
 def plan_kept_generation(
     settings: Settings, deployed: Deployed, view: str, *, restarts_workers: bool
 ) -> KeptGeneration | None:
-    """Return the versions for the next edit of a view whose table is intact and keeps its layout. Blocking.
+    """Return the row versions with which an edited view can publish only its differences, in the generation that it has.
 
-    Returns:
-        None if all rows must be published in a new generation.
+    Its table must be intact and keep its layout. The result is None if all rows must be published in a new generation.
+    Blocking.
     """
     deployment = deployed.deployment
     states = deployed.current(view)
@@ -72,7 +72,10 @@ def overwrites_rows(view: PlannedView, old_names: Mapping[str, str], deployed: D
 
 
 def _keeps_partition_numbers(view: PlannedView, deployed: Deployed, rows: KeyspaceReader) -> bool:
-    """`PARTITION` is in the primary key too. It is 0, unless the rows are computed in the partitions of their table."""
+    """Return whether the rows keep their value of `PARTITION`, which is in the primary key too.
+
+    That value is 0, unless the rows are computed in the partitions of their table.
+    """
     has_several = any(place.partition for place in deployed.manifests if place.topic in view.table_topics.values())
     gets_numbers = view.publishes_partitions and has_several and not view.division.is_routed
     sample = next(rows.scan_view(view.name), None)

@@ -1,7 +1,8 @@
-"""Decides which running views a new or rebuilt reader continues, instead of computing them again. For plan and apply alike.
+"""Decides which running views a new or rebuilt reader continues, instead of computing them again.
 
-The reader gets a copy of each from the checkpoints, and gives that up when it has caught up. Until then, the copy sends shuffled
-records under the name of its original. So it must do exactly what the original does, and any doubt is an obstacle.
+Planning and seeding both use it. The reader gets a copy of each such view from the checkpoints, and gives that up when it has
+caught up. Until then, the copy sends shuffled records under the name of its original. So it must do exactly what the original
+does, and any doubt is an obstacle.
 """
 
 from collections import defaultdict
@@ -12,7 +13,7 @@ from typing import Any, NamedTuple
 from fluvial.base.transport.deployment import FrozenRows, ViewRebuild
 from fluvial.base.transport.erased import read_skipped_by_views
 from fluvial.base.transport.offsets import PartitionId
-from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints
 from fluvial.operations.apply.histories import ViewHistories, ViewHistory
 from fluvial.operations.apply.loading.states import StoredStates
 from fluvial.stream_apps.checkpoints.snapshots import part_of
@@ -51,16 +52,18 @@ class _ExpiryObstacleError(_ObstacleError):
 
 
 class RunningViews:
-    """The checkpoints of the views that some readers scan. Blocking; raises a `FluvialError` if a server does not answer.
+    """The checkpoints of the views that some new readers scan.
+
+    Its methods block, and raise a `FluvialError` if a server does not answer.
 
     Attributes:
-        starts: for all partitions of the continued views. They hold for all new views, so that these share their work too.
-        effects: what the plan says about it, by reader.
-        continued: by reader, the views of which it gets all rows in this way.
-        cutoffs: by reader and view, those of them that only the view's table still has, by partition.
+        starts: where the new views begin in each partition of the continued views. All begin there, so that they share work too.
+        effects: the texts that the plan shows about these decisions, by reader.
+        continued: for each reader, the views whose state it continues.
+        cutoffs: for each reader and continued view, the rows that only that view's table still has, by partition.
     """
 
-    def __init__(self, checkpoints: FormerCheckpoints, catalog: Catalog, histories: ViewHistories) -> None:
+    def __init__(self, checkpoints: DeployedCheckpoints, catalog: Catalog, histories: ViewHistories) -> None:
         self.checkpoints = checkpoints
         self._histories = histories
         self._settings = checkpoints.settings
@@ -79,11 +82,14 @@ class RunningViews:
         return {topic for topic, _ in self.starts}
 
     def select_states(self, reader: str, place: PartitionId) -> Mapping[str, Arrays]:
-        """Return what `ViewOperator.begin_with` continues."""
+        """Return the states of the views that a reader continues in a partition, by their names."""
         return self._runners[reader].get(place, {})
 
     def choose(self, readers: Sequence[PlannedView], intact_topics: Collection[str]) -> None:
-        """Decide for all views that begin now. The change leaves the logs and rows of ``intact_topics`` as they are."""
+        """Decide which views each of the new readers continues.
+
+        ``intact_topics`` are the topics whose logs and rows the change leaves as they are.
+        """
         new_digests = {reader.name: reader.digest for reader in readers}
         for reader in readers:
             continued: set[str] = set()

@@ -1,4 +1,8 @@
-"""Begins the saved rows of a view with its table: after a rebuild, an upgrade or a gap. All functions block."""
+"""Saves the Cassandra tables of views as files in the storage, after a rebuild, an upgrade or a gap.
+
+Workers then keep these files up to date. A view whose events expire needs them, because its rows cannot be computed again. For
+other views they are optional, and only speed up scans. All functions block.
+"""
 
 import logging
 from collections.abc import Collection, Iterable

@@ -1,4 +1,8 @@
-"""Plans what happens to a stored table. Its rows may be the only ones left, so each change begins with them."""
+"""Plans what happens to a stored table. Its rows may be the only ones left, so each change begins with them.
+
+A table is rebuilt if its rows must be converted or moved, or if its log has been lost or replaced. The rebuild keeps the stored
+rows, and reads the log or the archive again only where that adds something. All views of the table are rebuilt with it.
+"""
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
@@ -20,9 +24,9 @@ from fluvial.deployment.changes import ChangeError, HarmlessLoss
 from fluvial.deployment.changes.compare import (
     describe_changes,
 )
+from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints, DeployedTable
 from fluvial.deployment.changes.views.edits.counts import EditCounts
 from fluvial.deployment.changes.views.edits.declarations import rename_columns
-from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerTable
 from fluvial.deployment.changes.views.routed_inputs import choose_inputs_class
 from fluvial.deployment.changes.views.routed_rows import choose_rows_class
 from fluvial.deployment.changes.views.table_changes import LogFate, TableRecipe, TableSeeds
@@ -55,7 +59,9 @@ _IDENTITY = (
 
 
 class TablePlanner:
-    """Compares one table with what is deployed. Blocking; raises a `FluvialError` if a server does not answer.
+    """Compares one table with what is deployed, and plans its rebuild.
+
+    Its methods block, and raise a `FluvialError` if a server does not answer.
 
     Attributes:
         reasons: why it is rebuilt, together with its views.
@@ -67,7 +73,7 @@ class TablePlanner:
         self,
         step: TableStep,
         sources: PlanSources,
-        checkpoints: FormerCheckpoints,
+        checkpoints: DeployedCheckpoints,
         options: PlanOptions,
         damage: Damage,
     ) -> None:
@@ -82,16 +88,16 @@ class TablePlanner:
         self._deployment = sources.deployed.deployment
         self._restored = options.restored.get(step.table.name)
         self._new_copy: NewCopy | None = damage.new_copies.get(self._topic)
-        self._former = FormerTable(
+        self._deployed = DeployedTable(
             checkpoints, sources.catalog.plans()[self._table.task_topic], step, sources.registry, self._restored
         )
         if step.table.task_topic in damage.emptied:
-            self._former.prefer_newer_lists()
+            self._deployed.prefer_newer_lists()
         self._loader = options.snapshot_views.loader if options.snapshot_views else None
         self._replayed = self._loader.tables[step.table.name] if self._loader else []
-        self._former.prefer_replayed(self._replayed)
-        self._last = self._former.last_rebuild
-        self._edit = self._former.edit
+        self._deployed.prefer_replayed(self._replayed)
+        self._last = self._deployed.last_rebuild
+        self._edit = self._deployed.edit
         self._is_named = not {step.name, step.table.name}.isdisjoint(options.rebuild)
         self._require_own_division()
         self._require_same_arrival_time()
@@ -100,7 +106,7 @@ class TablePlanner:
         self.regroups_keys = bool(regroupings)
         self._moves = [*self._find_other_tasks(), *regroupings]
         unchanged = TableRecipe(step, is_rebuilt=True, log=self._fate)
-        self._former_rows = self._open_rows(self._open_inputs(unchanged))
+        self._deployed_rows = self._open_rows(self._open_inputs(unchanged))
         self._has_lost_files = False
         self._conversion_counts = self._count_conversion()
         self._edit_reasons = list(self._find_edit_reasons())
@@ -108,9 +114,12 @@ class TablePlanner:
         self._inputs = self._choose_inputs(TableRecipe(step, is_rebuilt=bool(self.reasons)))
 
     def provide_for(self, views: Sequence[PlannedView]) -> None:
-        """Add a reason for a gap, or if log or archive has what the table lacks for some views that begin with it."""
+        """Decide whether the table must be rebuilt for some views that begin with it.
+
+        That is the case if it has a gap, or if the log or the archive has records or columns that they need and that it lacks.
+        """
         is_read = bool(views) or self._options.fills_tables
-        if not self.reasons and (is_read or self._former.snapshots) and (obstacle := self._inputs.find_obstacle()):
+        if not self.reasons and (is_read or self._deployed.snapshots) and (obstacle := self._inputs.find_obstacle()):
             self.reasons.append(obstacle)
             self._inputs = self._choose_inputs(TableRecipe(self.step, is_rebuilt=True))
         if not is_read:
@@ -126,23 +135,23 @@ class TablePlanner:
 
     @property
     def inputs(self) -> TableInputs:
-        """What it consists of after the change."""
+        """The stored rows and the records of which the table consists after the change."""
         return self._inputs
 
     @property
-    def former_names(self) -> dict[str, str]:
+    def old_names(self) -> dict[str, str]:
         """The names that its stored rows have for the renamed columns, by their new ones."""
         return {new: old for old, new in self._edit.new_names.items()}
 
     @property
     def has_rows(self) -> bool:
         """Whether it has stored any records."""
-        return any(partition.history.periods for partition in self._former.partitions)
+        return any(partition.history.periods for partition in self._deployed.partitions)
 
     @property
     def has_state(self) -> bool:
         """Whether its rows are known, even if there are none."""
-        return bool(self._former.snapshots) or self.has_rows
+        return bool(self._deployed.snapshots) or self.has_rows
 
     @property
     def redistributes(self) -> bool:
@@ -160,8 +169,8 @@ class TablePlanner:
 
     def plan_retention(self) -> Change | None:
         """Return the change of its retention, if there is one."""
-        return plan_retention(
-            self._former, self._former_rows, self._deployment, self._sources.settings.clients.now_ms()
+        return _plan_retention(
+            self._deployed, self._deployed_rows, self._deployment, self._sources.settings.clients.now_ms()
         )
 
     def list_edit_losses(self) -> list[str]:
@@ -171,9 +180,9 @@ class TablePlanner:
             losses.append("any rows and values that do not fit its declaration. A lost file prevents counting them")
         elif self._new_copy is not None and (defaults := list_replaced_defaults(self._edit, self._last.edits)):
             try:
-                losses += describe_replaced_defaults(defaults, self._former_rows.unedited)
+                losses += describe_replaced_defaults(defaults, self._deployed_rows.unedited)
             except LostFileError:
-                losses.append("any former defaults in its rows. A lost file prevents counting them")
+                losses.append("any previous defaults in its rows. A lost file prevents counting them")
         return losses
 
     def list_required_columns(self) -> list[str]:
@@ -190,11 +199,14 @@ class TablePlanner:
 
     @property
     def _newly_required_names(self) -> set[str]:
-        """With another digest, workers that have the former declaration leave the table out anyway."""
-        return self._edit.newly_required_names if TableStep(self._edit.former).digest == self.step.digest else set()
+        """The columns that become NOT NULL while workers go on storing rows.
+
+        If the table gets another digest, workers that have the deployed declaration leave it out anyway.
+        """
+        return self._edit.newly_required_names if TableStep(self._edit.deployed).digest == self.step.digest else set()
 
     def describe_lacks(self) -> list[str]:
-        """Return what it lacks after the change; see `TableLacks.describe`."""
+        """Return a text for each kind of records or columns that the table lacks after the change."""
         return self._inputs.find_lacks().describe() if self._keeps_rows else []
 
     def find_losses(self, view: PlannedView) -> Iterator[AcceptedLoss]:
@@ -208,8 +220,8 @@ class TablePlanner:
                 "lost", self._topic, f"records of {self._topic} that Kafka has deleted, with times until {until}"
             )
 
-    def list_former_gaps(self, view: PlannedView) -> list[AcceptedLoss]:
-        """Return the whole records among `find_losses`, unless this change adds to them."""
+    def list_known_gaps(self, view: PlannedView) -> list[AcceptedLoss]:
+        """Return the records that a view would lack because the table already does, unless this change adds to them."""
         if not self._keeps_rows or self._inputs.skipped_records:
             return []
         return [AcceptedLoss("deleted", self._topic, lack) for lack in self._inputs.find_lacks(view).describe(())]
@@ -226,7 +238,7 @@ class TablePlanner:
         has_edited_records = bool(self._edit_reasons or self._last.edits or self._is_named) and self._has_input
         has_first_state = self.has_rows or self._restored or self._table.task_topic in continued_topics
         has_first_state = has_first_state or (self._is_routed and (is_recorded or self._last.differs_from_log))
-        if not (has_first_state or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
+        if not (has_first_state or self.redistributes or has_edited_records or any(self._deployed.log.first_offsets)):
             return None
         lacks_until_ms = self._new_copy.lacks_until_ms if self._new_copy else None
         return TableSeeds(
@@ -240,7 +252,7 @@ class TablePlanner:
 
     def plan_input(self) -> RebuildInput:
         """Return what a rebuild reads of the topic if it has no seed. The offsets of a new copy are not known yet."""
-        log = self._former.log
+        log = self._deployed.log
         return RebuildInput(
             self._table.task_topic, () if self._new_copy else (0,) * len(log.end_offsets), log.end_offsets
         )
@@ -258,7 +270,7 @@ class TablePlanner:
             return replace(rebuild, status=status), Change(
                 self.step.name, "rebuild", generation, (reason,), ("keep its rows",)
             )
-        generation = 1 + max([generation, *(one["generation"] for one in self._former.own_components)])
+        generation = 1 + max([generation, *(one["generation"] for one in self._deployed.own_components)])
         has_lost_log = self._keeps_rows and self.has_rows and (self._fate != "same" or last.keeps_below)
         rebuild = replace(
             rebuild,
@@ -273,7 +285,7 @@ class TablePlanner:
         )
         if self._is_routed:
             # Until its first offsets are recorded, the new copy is incomplete.
-            copies = [RebuildInput(self._topic, (), self._former.origin_log.end_offsets)] if self._new_copy else []
+            copies = [RebuildInput(self._topic, (), self._deployed.origin_log.end_offsets)] if self._new_copy else []
             rebuild = replace(rebuild, combines_partitions=True, inputs=(*rebuild.inputs, *copies))
         losses = dict(self._list_losses())
         needs = () if self._options.incomplete else tuple(filter(None, losses.values()))
@@ -286,20 +298,20 @@ class TablePlanner:
 
     @property
     def _has_input(self) -> bool:
-        return any(self._former.origin_log.end_offsets) or self.has_rows
+        return any(self._deployed.origin_log.end_offsets) or self.has_rows
 
     def _find_edit_reasons(self) -> Iterator[str]:
         """Yield why its rows must be converted. That includes the records that no worker has stored yet."""
-        former = self._former
-        unedited = TableStep(self._edit.former)
-        has_other_rules = any(component["fingerprint"] != self.step.digest for component in former.own_components)
+        deployed = self._deployed
+        unedited = TableStep(self._edit.deployed)
+        has_other_rules = any(component["fingerprint"] != self.step.digest for component in deployed.own_components)
         if has_other_rules:
-            yield from describe_changes(former.description, self.step.describe())
+            yield from describe_changes(deployed.description, self.step.describe())
         elif self._has_input and (unedited.digest != self.step.digest or self._edit.changes_keys):
             yield from describe_changes(unedited.describe(), self.step.describe())
-        histories = [TableHistory.from_json(component["history"]) for component in former.own_components]
+        histories = [TableHistory.from_json(component["history"]) for component in deployed.own_components]
         if self._has_input:  # workers may store these columns at any moment
-            types = {column.name: column.type for column in self._edit.former.columns}
+            types = {column.name: column.type for column in self._edit.deployed.columns}
             histories.append(TableHistory(types, (Period(tuple(types)),)))
         conflicts = [conflict for history in histories for conflict in find_type_conflicts(self._table, history)]
         yield from conflicts
@@ -309,46 +321,50 @@ class TablePlanner:
             yield "some of its rows do not fit the new declaration"
 
     def _find_fate(self) -> LogFate:
-        former = self._former
+        """Return what has become of the log from which its rows were read."""
+        deployed = self._deployed
         if self._new_copy is not None:
             return "copied"
-        if former.has_other_origin if self._is_routed else former.has_other_topic:
+        if deployed.has_other_origin if self._is_routed else deployed.has_other_topic:
             return "recreated"
         is_truncated = self._is_origin_truncated() if self._is_routed else self._is_log_truncated()
         return "truncated" if is_truncated else "same"
 
     def _is_origin_truncated(self) -> bool:
-        ends = self._former.origin_log.end_offsets
-        is_ahead = any(count_between(ends, one.history.origin_offsets) for one in self._former.partitions)
+        ends = self._deployed.origin_log.end_offsets
+        is_ahead = any(count_between(ends, one.history.origin_offsets) for one in self._deployed.partitions)
         is_ahead |= self._restored is not None and self._restored.is_log_truncated
         # If the task topic was set back, all of Kafka may have been.
-        is_set_back = not self._former.has_other_topic and self._is_log_truncated()
+        is_set_back = not self._deployed.has_other_topic and self._is_log_truncated()
         return is_ahead or is_set_back or self._topic in self._damage.emptied
 
     def _is_log_truncated(self) -> bool:
-        former = self._former
-        ends = dict(enumerate(former.log.end_offsets))
-        offsets = zip(former.snapshots, former.own_components, strict=True)
+        deployed = self._deployed
+        ends = dict(enumerate(deployed.log.end_offsets))
+        offsets = zip(deployed.snapshots, deployed.own_components, strict=True)
         is_ahead = any(component["next_offset"] > ends.get(number, 0) for number, component in offsets)
         is_ahead |= self._restored is not None and self._restored.is_log_truncated
         return is_ahead or (self._table.task_topic in self._damage.emptied and self.has_rows)
 
     def _require_own_division(self) -> None:
-        former = self._former
+        deployed = self._deployed
         tasks = self._table.division.tasks
-        if self._is_routed and len(former.log.end_offsets) not in (0, tasks):
+        if self._is_routed and len(deployed.log.end_offsets) not in (0, tasks):
             raise ChangeError(
-                f"topic {self._table.task_topic} has {len(former.log.end_offsets)} partitions, but there are {tasks} tasks",
+                f"topic {self._table.task_topic} has {len(deployed.log.end_offsets)} partitions, but there are {tasks} tasks",
                 hint="delete that topic, and run `fluvial apply`. Only worker.parallelism changes the number of tasks",
             )
-        if not self._is_routed and any("origin_offsets" in one["history"] for one in former.own_components):
+        if not self._is_routed and any("origin_offsets" in one["history"] for one in deployed.own_components):
             raise ChangeError(
-                f"table {self._table.name} is stored in {former.partition_count} tasks, which the deployment does not have",
+                f"table {self._table.name} is stored in {deployed.partition_count} tasks, which the deployment does not have",
                 hint="stop the workers, and run `fluvial storage restore`",
             )
 
     def _require_same_arrival_time(self) -> None:
-        """Otherwise, the value of an event would depend on whether it comes from the stored rows or from the log."""
+        """Refuse to turn a column with sent values into the time of arrival, or the reverse.
+
+        The value of an event would depend on whether it comes from the stored rows or from the log.
+        """
         if self._has_input and self._restored is None and (names := self._edit.switched_arrival_names):
             raise ChangeError(
                 f"column {names[0]} of table {self._table.name} would have both sent values and times of arrival",
@@ -357,36 +373,36 @@ class TablePlanner:
 
     def _find_other_tasks(self) -> Iterator[str]:
         """Yield why its rows are divided among other partitions than the deployed ones."""
-        former = self._former
-        count = len(former.log.end_offsets)
+        deployed = self._deployed
+        count = len(deployed.log.end_offsets)
         if self._is_routed:
             # The loader has levelled the horizons of the views that continue with these rows.
             follows_views = bool(self._restored and self._replayed and self._loader and self._loader.is_divided)
-            has_other_count = former.partition_count not in (0, self._table.division.tasks)
-            if former.was_unrouted or has_other_count or follows_views:
+            has_other_count = deployed.partition_count not in (0, self._table.division.tasks)
+            if deployed.was_unrouted or has_other_count or follows_views:
                 yield "its rows are of other tasks"
-        elif count and (former.partition_count != count or self._table.task_topic in self._damage.widened):
+        elif count and (deployed.partition_count != count or self._table.task_topic in self._damage.widened):
             yield f"topic {self._table.task_topic} has {count} partitions now"
 
     def _find_regroupings(self) -> Iterator[str]:
         """Yield why the rows of a record key are not in one partition."""
-        former = self._former
+        deployed = self._deployed
         if self._is_routed:
-            before = describe_routing(rename_columns(former.keyed_table, self._edit.new_names))
+            before = describe_routing(rename_columns(deployed.keyed_table, self._edit.new_names))
             after = describe_routing(self._table)
             if any(before[name] != after[name] for name in before.keys() & after.keys()):
                 yield "the types of its record key change"
         record_key = self.step.describe()["record key"]
-        former_key = former.record_key or self._read_registered_key() or record_key
-        if former_key != record_key:
-            yield f"record key changes from {former_key} to {record_key}"
+        old_key = deployed.record_key or self._read_registered_key() or record_key
+        if old_key != record_key:
+            yield f"record key changes from {old_key} to {record_key}"
         losses = [loss for rebuild in self._deployment.rebuilds.values() for loss in rebuild.losses]
         is_reported = self._is_named and any((loss.kind, loss.topic) == ("split", self._topic) for loss in losses)
-        if is_reported or self._former.has_split_keys:
+        if is_reported or self._deployed.has_split_keys:
             yield "some keys have rows in several partitions"
 
     def _read_registered_key(self) -> str | None:
-        if not any(self._former.origin_log.end_offsets):
+        if not any(self._deployed.origin_log.end_offsets):
             return None
         schema = self._sources.catalog.schema_of(self._topic)
         comparison = self._sources.registry.compare_with_latest(f"{self._topic}-value", schema)
@@ -394,7 +410,7 @@ class TablePlanner:
         return self._edit.describe_key(f"({', '.join(rules['record_key'])})") if rules else None
 
     def _find_reasons(self) -> Iterator[str]:
-        former = self._former
+        deployed = self._deployed
         last = self._last
         if self._fate != "same":
             events = {
@@ -407,27 +423,28 @@ class TablePlanner:
             yield f"it is restored from {self._restored.origin}"
             yield from self._edit_reasons
             return
-        if self._is_routed and (former.has_other_topic or self._is_log_truncated()):
+        if self._is_routed and (deployed.has_other_topic or self._is_log_truncated()):
             yield f"{self._table.task_topic} was lost, or has lost records"
         if last.status == "removed":
             yield "it is declared again"
         elif not self._edit_reasons and last.digest not in ("", self.step.digest):
-            yield from describe_changes(former.description, self.step.describe())
+            yield from describe_changes(deployed.description, self.step.describe())
         yield from self._edit_reasons
         if self._is_named:
             yield "--rebuild names it"
-        if any(one["generation"] > self._deployment.generation(self.step.name) for one in former.own_components):
+        if any(one["generation"] > self._deployment.generation(self.step.name) for one in deployed.own_components):
             yield "the record of its last rebuild is lost"
-        if any(table.seed and len(former.snapshots) < len(table.first_offsets) for table in last.inputs):
+        if any(table.seed and len(deployed.snapshots) < len(table.first_offsets) for table in last.inputs):
             yield "some of its checkpoints are lost"
 
     def _is_recorded(self) -> bool:
-        former = self._former
-        if self.reasons or former.is_out_of_reach:
+        """Return whether the deployment gets a record of a rebuild for it, even if only to give it a new seed."""
+        deployed = self._deployed
+        if self.reasons or deployed.is_out_of_reach:
             return True
         # Workers discard the state of a replaced view, and with it a private copy from which no worker has made the table.
         return self.loses_view_state and any(
-            one.history.periods and one.number not in former.snapshots for one in former.partitions
+            one.history.periods and one.number not in deployed.snapshots for one in deployed.partitions
         )
 
     # --- its rows
@@ -445,11 +462,14 @@ class TablePlanner:
         return self._new_copy.lacks_until_ms is not None or bool(self._last.keeps_below)
 
     def _choose_inputs(self, recipe: TableRecipe) -> TableInputs:
+        """Return the inputs of a recipe, after deciding whether its rows are converted, moved or read again."""
         last = self._last
         converts = bool(self._edit_reasons)
-        needs_log = recipe.rereads or self._is_named or self._former.has_split_keys
+        needs_log = recipe.rereads or self._is_named or self._deployed.has_split_keys
         needs_log = needs_log or (converts and self._edit.may_admit_records)
-        has_undone_rows = self._restored is not None and bool(self._restored.revived_ms) and not self._former.is_undone
+        has_undone_rows = (
+            self._restored is not None and bool(self._restored.revived_ms) and not self._deployed.is_undone
+        )
         rereads = self._fate == "same" and (needs_log or has_undone_rows)
         recipe = replace(
             recipe,
@@ -469,12 +489,12 @@ class TablePlanner:
     def _open_inputs(self, recipe: TableRecipe) -> TableInputs:
         sources = self._sources
         schema = sources.catalog.schema_of(self._topic)
-        if self._table.primary_key and any(one.history.horizon_ms for one in self._former.partitions):
+        if self._table.primary_key and any(one.history.horizon_ms for one in self._deployed.partitions):
             # An earlier version of an expired row may have a later time. It would come back, and count twice.
             recipe = replace(recipe, rereads=False)
         recipe = replace(recipe, has_lost_task_log=self._is_routed and self._is_log_truncated())
         return choose_inputs_class(self._table)(
-            sources.settings, sources.registry, schema, self._former, self._last, recipe
+            sources.settings, sources.registry, schema, self._deployed, self._last, recipe
         )
 
     def _open_rows(self, inputs: TableInputs) -> TableRows:
@@ -483,18 +503,18 @@ class TablePlanner:
 
     def _count_conversion(self) -> EditCounts:
         try:
-            return self._former_rows.count_conversion()
+            return self._deployed_rows.count_conversion()
         except LostFileError:
             self._has_lost_files = True
             return EditCounts()
 
     @cached_property
     def _counts(self) -> EditCounts:
-        """Only valid after `provide_for`, which may decide to read the log again."""
+        """The rows and values that the edit changes. Read this after `provide_for`, which may decide to read the log again."""
         rows = self._open_rows(self._inputs)
         if self._has_input and rows.may_displace_rows:
             try:
-                return self._former_rows.add_differences(self._conversion_counts, rows.preview())
+                return self._deployed_rows.add_differences(self._conversion_counts, rows.preview())
             except LostFileError:
                 self._has_lost_files = True
         return self._conversion_counts
@@ -506,13 +526,13 @@ class TablePlanner:
             yield "store the records of the new copy"
             return
         inputs = self._inputs
-        log = self._former.origin_log
+        log = self._deployed.origin_log
         if any(one.history.periods for one in inputs.partitions):
             rows = "the restored rows" if self._restored else "its stored rows"
             yield f"convert {rows}" if self._counts.changes_rows else f"keep {rows}"
             if self._edit_reasons and self._edit.may_admit_records:
-                yield "still lack the records that its former declaration has dropped, where only stored rows are left"
-        for later_name, name in self._former.undone_renames.new_names.items():
+                yield "still lack the records that its previous declaration has dropped, where only stored rows are left"
+        for later_name, name in self._deployed.undone_renames.new_names.items():
             yield f"keep the later values of {later_name} as {name}"
         for write in self._restored.undone_writes if self._restored else ():
             yield f"take back {write.describe()}"
@@ -532,7 +552,7 @@ class TablePlanner:
 
     def _count_forgotten_records(self) -> int:
         """Return the size of the accepted gaps that the user declares repaired, without those that an archive fills."""
-        if not self.forgets_gaps or not any(one.history.missing_records for one in self._former.partitions):
+        if not self.forgets_gaps or not any(one.history.missing_records for one in self._deployed.partitions):
             return 0
         with_gaps = self._open_inputs(replace(self._inputs.recipe, forgets_gaps=False))
         return with_gaps.find_lacks().missing_records - self._inputs.find_lacks().missing_records
@@ -553,15 +573,15 @@ class TablePlanner:
         for deletion in self._inputs.list_missed_deletions():
             statement = f"the DELETE of {count_of(deletion.events, 'event')} at {iso_from_ms(deletion.time_ms)}"
             yield f"the effect of {statement}, if that is newer than its rows; repeat it afterwards", ""
-        keeps_restored_rows = self._former.is_undone or any(one.history.periods for one in self._inputs.partitions)
+        keeps_restored_rows = self._deployed.is_undone or any(one.history.periods for one in self._inputs.partitions)
         for time_ms in self._restored.revived_ms if self._restored and keeps_restored_rows else ():
             yield (
                 f"the undo of the statement or import at {iso_from_ms(time_ms)}, which the restored rows still have",
                 "",
             )
-        if self._former.is_undone:
+        if self._deployed.is_undone:
             schema = self._sources.catalog.schema_of(self._topic)
-            new_names = self._former.undone_renames.new_names
+            new_names = self._deployed.undone_renames.new_names
             if columns := list_unfitting_columns(self._sources.registry, f"{self._topic}-value", schema, new_names):
                 yield (
                     f"any values of {', '.join(columns)} in later records that do not fit the restored declaration",
@@ -575,18 +595,22 @@ class TablePlanner:
         elif (
             self._fate == "truncated"
             and self._is_routed
-            and any(one.history.deletions for one in self._former.partitions)
+            and any(one.history.deletions for one in self._deployed.partitions)
         ):
             yield "any records that were published since at the offsets of lost ones; publish them again", ""
         if self._fate in ("recreated", "truncated") and self.has_rows:
-            newest_ms = max(period.newest_ms or 0 for one in self._former.partitions for period in one.history.periods)
+            newest_ms = max(
+                period.newest_ms or 0 for one in self._deployed.partitions for period in one.history.periods
+            )
             yield f"any lost records that it had not stored yet; its newest row is of {iso_from_ms(newest_ms)}", ""
 
 
-def plan_retention(former: FormerTable, rows: TableRows, deployment: DeploymentRecord, now_ms: int) -> Change | None:
-    """Return the change, if there is one. Blocking."""
-    table = former.step.table
-    histories = [partition.history for partition in former.partitions]
+def _plan_retention(
+    deployed: DeployedTable, rows: TableRows, deployment: DeploymentRecord, now_ms: int
+) -> Change | None:
+    """Return the change of a table's retention, if there is one. Workers only apply a shorter one once that is recorded."""
+    table = deployed.step.table
+    histories = [partition.history for partition in deployed.partitions]
     accepted_ms = find_accepted_retention(table.name, histories, deployment)
     if accepted_ms == table.retention_ms or not (histories or table.name in deployment.retentions):
         return None

@@ -10,7 +10,7 @@ from fluvial.base.formats.avro.sql_types import SQL_TABLE
 from fluvial.base.transport.deployment import PRESENT_STATE
 from fluvial.deployment.changes.compare import find_state_failures, list_deployed_digests, lost_checkpoints
 from fluvial.deployment.changes.deployed import Deployed
-from fluvial.deployment.changes.views.former_tables import FormerCheckpoints
+from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints
 from fluvial.operations.apply.edits.renamed_views import Renames
 from fluvial.operations.apply.histories import Continuation, Obstacle
 from fluvial.operations.apply.loading.states import UNFINISHED, StoredStates
@@ -22,17 +22,23 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 class DeployedVersion(NamedTuple):
-    """A view with the plan that its state has; see `Continuation` for ``former_view``."""
+    """A view with the plan that its state has.
+
+    If columns are renamed now, ``deployed_view`` is that plan with their old names.
+    """
 
     view: PlannedView
-    former_view: PlannedView | None = None
+    deployed_view: PlannedView | None = None
 
 
 class PresentStates:
-    """The checkpoints of the workers. Blocking; raises a `FluvialError` if Kafka or the storage does not answer."""
+    """Decides which views can continue the checkpoints of the workers.
+
+    Its methods block, and raise a `FluvialError` if a server does not answer.
+    """
 
     def __init__(
-        self, deployed: Deployed, checkpoints: FormerCheckpoints, lost_topics: Collection[str], renames: Renames
+        self, deployed: Deployed, checkpoints: DeployedCheckpoints, lost_topics: Collection[str], renames: Renames
     ) -> None:
         self._renames = renames
         self._deployed = deployed
@@ -43,7 +49,7 @@ class PresentStates:
         self._checker = FileChecker()
 
     def find_deployed_version(self, view: PlannedView, tables: Sequence[TablePlanner]) -> DeployedVersion | None:
-        """Return None if a view is changed. DuckDB's version does not count."""
+        """Return a view with the plan of its checkpoints, or None if it has changed. The version of DuckDB does not count."""
         digests = set(map(with_installed_duckdb, list_deployed_digests(view, self._deployed)))
         if not digests:
             return None
@@ -57,15 +63,15 @@ class PresentStates:
     def plan_continuation(self, version: DeployedVersion, tables: Sequence[TablePlanner]) -> Continuation | Obstacle:
         """Return how the deployed version of a view continues, or why it cannot."""
         view = version.view
-        if obstacle := next(self._find_obstacles(version.former_view or view, tables), ""):
+        if obstacle := next(self._find_obstacles(version.deployed_view or view, tables), ""):
             return Obstacle(obstacle)
         last = self._deployed.deployment.view_rebuild(view.name)
-        if version.former_view is not None:
+        if version.deployed_view is not None:
             last = self._renames.rename_frozen_rows(view.name, last)
         is_resumed = view.name in self._interrupted_names
-        edits = (table.inputs.former.edit for table in tables if table.inputs.recipe.converts)
-        former_tables = {edit.former.name: edit.former for edit in edits if not (is_resumed and edit.new_names)}
-        return Continuation(view, PRESENT_STATE, last, {}, former_tables, is_resumed, version.former_view)
+        edits = (table.inputs.deployed.edit for table in tables if table.inputs.recipe.converts)
+        deployed_tables = {edit.deployed.name: edit.deployed for edit in edits if not (is_resumed and edit.new_names)}
+        return Continuation(view, PRESENT_STATE, last, {}, deployed_tables, is_resumed, version.deployed_view)
 
     def _find_obstacles(self, view: PlannedView, tables: Sequence[TablePlanner]) -> Iterator[str]:
         if self._deployed.is_generation_raised:
@@ -93,16 +99,19 @@ def _find_table_obstacles(table: TablePlanner) -> Iterator[str]:
     name = table.step.table.name
     inputs = table.inputs
     recipe = inputs.recipe
-    if recipe.log != "same" or recipe.has_lost_task_log or inputs.former.has_other_topic or inputs.skipped_records:
+    if recipe.log != "same" or recipe.has_lost_task_log or inputs.deployed.has_other_topic or inputs.skipped_records:
         yield f"Kafka does not have the records after the checkpoints of table {name}"
     if recipe.redistributes:
         yield f"the rows of table {name} move to other partitions"
-    if recipe.converts and not (inputs.former.edit.is_known and SQL_TABLE in inputs.schema):
-        yield f"the former declaration of table {name} is not known"
+    if recipe.converts and not (inputs.deployed.edit.is_known and SQL_TABLE in inputs.schema):
+        yield f"the previous declaration of table {name} is not known"
 
 
 def add_sharing_views(names: Collection[str], candidates: Mapping[str, PlannedView]) -> set[str]:
-    """Return some of the candidates, and all that share work with them. They only go on sharing it if they continue together."""
+    """Return some of the candidates, and all others that share work with them.
+
+    Views only go on sharing their work if they continue together.
+    """
     chosen = set(names)
     while True:
         part_names = {part.name for name in chosen for part in candidates[name].parts}

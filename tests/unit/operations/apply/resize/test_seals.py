@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from fluvial.operations.apply.resize import replaced_tasks
-from fluvial.operations.apply.resize.replaced_tasks import FormerTasks
+from fluvial.operations.apply.resize.replaced_tasks import ReplacedTasks
 from fluvial.settings import Settings
 from support.routed_tasks import EVENTS, declare
 
@@ -43,6 +43,6 @@ async def test_workers_can_finish_their_epoch_behind_sealed_tables(
     monkeypatch.setattr(replaced_tasks, "LAST_EPOCH_SECONDS", patience_seconds)
     factory = Mock(plans=CATALOG.plans(), partitions={TABLE: 2, SHUFFLE: 2})
 
-    await FormerTasks(Settings(), factory, Mock(), Mock()).seal(Mock(), 1)
+    await ReplacedTasks(Settings(), factory, Mock(), Mock()).seal(Mock(), 1)
 
     assert steps == [TABLE, TABLE, *awaited_lags, SHUFFLE, SHUFFLE]

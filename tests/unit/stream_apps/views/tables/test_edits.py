@@ -14,9 +14,9 @@ from fluvial.base.formats.avro.schema import StaticSchemas
 from fluvial.base.transport.deployment import DeploymentRecord, TableRebuild, decode_deployment, encode_deployment
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.views.deployed_tables import DeployedPartition
 from fluvial.deployment.changes.views.edits.declarations import find_cleared_columns, find_edit
 from fluvial.deployment.changes.views.edits.undone_renames import UndoneRenames
-from fluvial.deployment.changes.views.former_tables import FormerPartition
 from fluvial.deployment.changes.views.table_changes import TableRecipe
 from fluvial.deployment.changes.views.table_inputs import TableInputs
 from fluvial.deployment.changes.views.table_rows import LogListener, TableRows
@@ -117,7 +117,7 @@ class Deployment:
         edit = find_cleared_columns(edit, registered, (), self.rebuild.edits)
 
         def open_unedited(_):
-            unedited = open_table(edit.former, workspace(), 0)
+            unedited = open_table(edit.deployed, workspace(), 0)
             unedited.restore(table.state())
             return unedited
 
@@ -126,7 +126,7 @@ class Deployment:
             is_undone=False,
             restored=None,
             undone_statements=[],
-            partitions=[FormerPartition(0, component)],
+            partitions=[DeployedPartition(0, component)],
             partition_count=1,
             description=stored_step.describe(),
             log=Log(first_offsets=(self.log_start,), end_offsets=(len(self.values),)),

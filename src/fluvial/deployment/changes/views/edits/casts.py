@@ -11,13 +11,13 @@ from fluvial.base.results.rows import run_query
 _FUNCTIONS = {("VARCHAR", "BLOB"): "encode", ("BLOB", "VARCHAR"): "decode"}
 
 
-def cast_values(values: pa.ChunkedArray, former_type: str, new_type: str) -> tuple[pa.ChunkedArray, Mask]:
-    """Return the new values, and which of them no longer give the former ones. One that does not fit becomes null."""
-    cast = _write_cast("former", former_type, new_type)
-    cast_back = _write_cast("converted", new_type, former_type)
-    former = f"FROM input SELECT c0::{former_type} AS former"
-    both = f"FROM ({former}) SELECT former, {cast} AS converted"
-    differs = f"{cast_back} IS DISTINCT FROM former"
+def cast_values(values: pa.ChunkedArray, old_type: str, new_type: str) -> tuple[pa.ChunkedArray, Mask]:
+    """Return the new values, and which of them no longer give the previous ones. One that does not fit becomes null."""
+    cast = _write_cast("previous", old_type, new_type)
+    cast_back = _write_cast("converted", new_type, old_type)
+    old = f"FROM input SELECT c0::{old_type} AS previous"
+    both = f"FROM ({old}) SELECT previous, {cast} AS converted"
+    differs = f"{cast_back} IS DISTINCT FROM previous"
     query = f"FROM ({both}) SELECT converted::{carrier_type(new_type)}, {differs}"
     try:
         converted, is_altered = run_query(query, [values])

@@ -1,4 +1,4 @@
-"""Converts rows of a table from a former declaration to the present one. Pure."""
+"""Converts rows of a table from a previous declaration to the present one. Pure."""
 
 import json
 from collections.abc import Collection, Iterable, Mapping
@@ -26,7 +26,7 @@ from fluvial.stream_apps.views.tables.widening import keeps_all_values
 
 @dataclass(frozen=True, slots=True)
 class ConvertedRows:
-    """Rows with the declared columns, in their former order.
+    """Rows with the declared columns, in their previous order.
 
     Attributes:
         violations: which of them break the declaration, by the broken rule.
@@ -49,7 +49,7 @@ class ConvertedRows:
 
 @dataclass(frozen=True, slots=True)
 class RowConversion:
-    """Converts rows whose columns have ``former_types``, for the table ``target``.
+    """Converts rows whose columns have ``old_types``, for the table ``target``.
 
     Attributes:
         added_names: the columns that were not declared. Workers may have stored them nevertheless.
@@ -58,7 +58,7 @@ class RowConversion:
         cleared_names: see `TableEdit`.
     """
 
-    former_types: Mapping[str, str]
+    old_types: Mapping[str, str]
     target: StoredTable
     added_names: set[str] = field(default_factory=set)
     filled_names: set[str] = field(default_factory=set)
@@ -68,8 +68,8 @@ class RowConversion:
     @classmethod
     def between(cls, source: StoredTable, target: StoredTable, cleared_names: Collection[str] = ()) -> Self:
         """Return the conversion of stored rows."""
-        former_names = {column.name for column in source.declared.columns}
-        added = [column for column in target.declared.columns if former_names.isdisjoint(column.names)]
+        old_names = {column.name for column in source.declared.columns}
+        added = [column for column in target.declared.columns if old_names.isdisjoint(column.names)]
         filled_names = {column.name for column in added if column.default and not has_always_stored(source, column)}
         filled_names |= {
             one.name for one in target.declared.columns if one.default and set(one.names) <= set(cleared_names)
@@ -115,8 +115,8 @@ class RowConversion:
         # Rows have several of its names if it was first renamed without `renamed_from`.
         for name in (name for name in column.names if name in rows.schema.names and name not in self.cleared_names):
             values = rows[name]
-            if not keeps_all_values(self.former_types[name], column.type):
-                values, is_cast_inexact = cast_values(values, self.former_types[name], column.type)
+            if not keeps_all_values(self.old_types[name], column.type):
+                values, is_cast_inexact = cast_values(values, self.old_types[name], column.type)
                 is_altered |= is_cast_inexact
             candidates.append(match_names(pa.table({name: values}), pa.schema({name: arrow_type}))[name])
         if column.name in self.filled_names:

@@ -83,7 +83,7 @@ def count_conversion(edit: TableEdit, partitions: Sequence[StoredTable], target:
 
 
 def count_differences(edit: TableEdit, before: Sequence[StoredTable], after: Sequence[StoredTable]) -> tuple[int, int]:
-    """Return how many of the valid former rows a rebuilt table lacks, and how many others it has.
+    """Return how many of the valid previous rows a rebuilt table lacks, and how many others it has.
 
     Rows are compared by hashes of their values, because their ids and partitions may change.
     """

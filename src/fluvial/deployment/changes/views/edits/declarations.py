@@ -27,13 +27,13 @@ class TableEdit:
     """Two declarations of a table, which may be equal.
 
     Attributes:
-        is_known: False if the former one lacks some of its rules.
+        is_known: False if the previous one lacks some of its rules.
         cleared_names: the names of its columns under which the stored values are those of a dropped column. A column without
             any other name gets its default, or null.
         reused_names: those of them that this very edit takes. The others were taken after the restored rows.
     """
 
-    former: SqlTable
+    deployed: SqlTable
     declared: SqlTable
     is_known: bool = True
     cleared_names: frozenset[str] = frozenset()
@@ -41,14 +41,14 @@ class TableEdit:
 
     @cached_property
     def column_pairs(self) -> list[tuple[SqlColumn, SqlColumn]]:
-        """The former and the new definition of each column that stays."""
-        former_names = {column.name for column in self.former.columns}
+        """The previous and the new definition of each column that stays."""
+        old_names = {column.name for column in self.deployed.columns}
         declared = {}
         for column in self.declared.columns:
-            names = [name for name in self._list_own_names(column) or column.names if name in former_names]
+            names = [name for name in self._list_own_names(column) or column.names if name in old_names]
             if names:  # with several, it takes the name of a column that is dropped now
                 declared[names[-1]] = column
-        return [(column, declared[column.name]) for column in self.former.columns if column.name in declared]
+        return [(column, declared[column.name]) for column in self.deployed.columns if column.name in declared]
 
     def _list_own_names(self, column: SqlColumn) -> list[str]:
         return [name for name in column.names if name not in self.cleared_names]
@@ -60,20 +60,20 @@ class TableEdit:
         return {name for column in kept_columns for name in column.names} & self.cleared_names
 
     def describe_key(self, record_key: str) -> str:
-        """Return a former record key with the present names of its columns."""
+        """Return a previous record key with the present names of its columns."""
         dropped = {name: f"the dropped {name}" for name in self.replaced_names}
         return rename_words(record_key, self.declared.new_names | dropped)
 
     @property
     def new_names(self) -> dict[str, str]:
-        """The names of the columns that this edit renames, by their former names."""
+        """The names of the columns that this edit renames, by their previous names."""
         return {old.name: new.name for old, new in self.column_pairs if old.name != new.name}
 
     @property
     def dropped_columns(self) -> list[SqlColumn]:
-        """The columns that only the former declaration has."""
+        """The columns that only the previous declaration has."""
         remaining = [old for old, _ in self.column_pairs]
-        return [column for column in self.former.columns if column not in remaining]
+        return [column for column in self.deployed.columns if column not in remaining]
 
     @property
     def added_columns(self) -> list[SqlColumn]:
@@ -119,7 +119,7 @@ class TableEdit:
 
     @property
     def may_admit_records(self) -> bool:
-        """Whether records may count that the former declaration has dropped. Only the log has these."""
+        """Whether records may count that the previous declaration has dropped. Only the log has these."""
         removes_check = bool(_list_conditions(self._renamed) - _list_conditions(self.declared))
         return removes_check or self.changes_keys or not self.is_known
 
@@ -142,7 +142,7 @@ class TableEdit:
     @cached_property
     def _renamed(self) -> SqlTable:
         dropped = {name: name + ABSENT_SUFFIX for name in self.replaced_names}
-        return rename_columns(self.former, self.new_names | dropped)
+        return rename_columns(self.deployed, self.new_names | dropped)
 
     def convert_history(self, history: TableHistory, schemas: SchemaSource) -> TableHistory:
         """Return the history of stored rows after their conversion."""
@@ -183,15 +183,15 @@ def find_edit(
         return all(component["fingerprint"] == TableStep(table).digest for component in components)
 
     for schema in schemas:
-        former = _adopt_wider_types(_drop_unusable_options(_read_schema(declared, schema, description)), histories)
-        has_conflicts = any(any(find_type_conflicts(former, history)) for history in histories)
-        if not has_conflicts and has_stored_rules(former):
-            return TableEdit(former, declared)
+        deployed = _adopt_wider_types(_drop_unusable_options(_read_schema(declared, schema, description)), histories)
+        has_conflicts = any(any(find_type_conflicts(deployed, history)) for history in histories)
+        if not has_conflicts and has_stored_rules(deployed):
+            return TableEdit(deployed, declared)
     stored = _read_histories(declared, histories, description)
-    former = _drop_unusable_options(stored)
-    if not has_stored_rules(former):
-        former = _drop_unusable_options(_read_description(stored, description))
-    return TableEdit(former, declared, has_stored_rules(former))
+    deployed = _drop_unusable_options(stored)
+    if not has_stored_rules(deployed):
+        deployed = _drop_unusable_options(_read_description(stored, description))
+    return TableEdit(deployed, declared, has_stored_rules(deployed))
 
 
 def find_cleared_columns(
@@ -214,14 +214,14 @@ def find_cleared_columns(
         dropped_names = added_names & list_dropped_names(versions)
         cleared_names |= dropped_names
         reused_names = dropped_names - {field["name"] for field in versions[0]["fields"]}
-    former_names = {column.name for column in edit.former.columns}
+    old_names = {column.name for column in edit.deployed.columns}
     for old, new in edit.column_pairs:
         other_names = set(new.names) - set(old.names)
         # An interrupted run or a restore repeats the edit, but the records since then have the column under its new name.
         if old.name == new.name or has_taken_name(new.names, old.name, recorded_edits):
             continue
-        if other_names & former_names or (new.name in other_names and was_other_column(new.name, old.names, versions)):
-            reused_names |= {new.name} | (other_names & former_names)
+        if other_names & old_names or (new.name in other_names and was_other_column(new.name, old.names, versions)):
+            reused_names |= {new.name} | (other_names & old_names)
     return replace(edit, cleared_names=frozenset(cleared_names | reused_names), reused_names=frozenset(reused_names))
 
 
@@ -319,18 +319,18 @@ def _read_histories(declared: SqlTable, histories: Sequence[TableHistory], descr
         return declared
     types = {name: sql_type for history in histories for name, sql_type in history.types.items()}
     table = _undo_renames(declared, types)
-    former_columns = [
+    old_columns = [
         column for column in table.columns if column.name in types or not (column.default or column.is_arrival_time)
     ]
-    columns = {one.name: replace(one, type=types.get(one.name, one.type)) for one in former_columns}
+    columns = {one.name: replace(one, type=types.get(one.name, one.type)) for one in old_columns}
     for name in filter(None, description.get("primary key", "").split(", ")):
         columns.setdefault(name, SqlColumn(name, types[name]))
     return replace(table, columns=tuple(columns.values()))
 
 
-def _undo_renames(declared: SqlTable, former_columns: Iterable[str]) -> SqlTable:
-    former_names = {declared.new_names[name]: name for name in former_columns if name in declared.new_names}
-    return rename_columns(declared, former_names) if former_names else declared
+def _undo_renames(declared: SqlTable, old_columns: Iterable[str]) -> SqlTable:
+    old_names = {declared.new_names[name]: name for name in old_columns if name in declared.new_names}
+    return rename_columns(declared, old_names) if old_names else declared
 
 
 def _read_description(table: SqlTable, description: Mapping[str, str]) -> SqlTable:

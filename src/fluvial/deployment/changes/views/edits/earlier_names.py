@@ -1,6 +1,6 @@
 """Says under which names older records have a column. Pure.
 
-An edit that reuses a name lists it in ``cleared_columns``. If that name also has a former definition in ``columns``, a renamed
+An edit that reuses a name lists it in ``cleared_columns``. If that name also has a previous definition in ``columns``, a renamed
 column has taken it, and had only the names in that definition. Otherwise the column is new.
 """
 
@@ -20,19 +20,19 @@ def find_definition(names: Sequence[str], edit: RecordedEdit) -> Mapping[str, An
 
 def trace_names(names: tuple[str, ...], edit: RecordedEdit) -> tuple[str, ...]:
     """Return the names of a column before an edit, given those after it. It has none if it did not exist."""
-    former = find_definition(names, edit)
+    deployed = find_definition(names, edit)
     reused_names = set(names).intersection(edit.cleared_columns)
     if not reused_names:
-        return tuple(dict.fromkeys([*names, *former["names"]])) if former else names
-    return tuple(former["names"]) if former and not reused_names.isdisjoint(edit.columns) else ()
+        return tuple(dict.fromkeys([*names, *deployed["names"]])) if deployed else names
+    return tuple(deployed["names"]) if deployed and not reused_names.isdisjoint(edit.columns) else ()
 
 
-def has_taken_name(names: Sequence[str], former_name: str, edits: Sequence[RecordedEdit]) -> bool:
-    """Return whether some edits have given the column ``former_name`` a reused one of some names."""
+def has_taken_name(names: Sequence[str], old_name: str, edits: Sequence[RecordedEdit]) -> bool:
+    """Return whether some edits have given the column ``old_name`` a reused one of some names."""
     for edit in reversed(edits):
-        if former_name in edit.cleared_columns:  # it was another column before
+        if old_name in edit.cleared_columns:  # it was another column before
             return False
         definitions = (edit.columns.get(name) for name in edit.cleared_columns if name in names)
-        if any(former and former_name in former["names"] for former in definitions):
+        if any(deployed and old_name in deployed["names"] for deployed in definitions):
             return True
     return False

@@ -3,9 +3,9 @@
 from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
+from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints, DeployedTable
 from fluvial.deployment.changes.views.edits.counts import EditCounts
 from fluvial.deployment.changes.views.edits.declarations import TableEdit
-from fluvial.deployment.changes.views.former_tables import FormerCheckpoints, FormerTable
 from fluvial.deployment.changes.views.routed_inputs import choose_inputs_class
 from fluvial.deployment.changes.views.routed_rows import choose_rows_class
 from fluvial.deployment.changes.views.table_changes import TableRecipe
@@ -27,13 +27,13 @@ def recount_edit(
     """
     step = TableStep(table)
     plan = catalog.plans()[table.task_topic]
-    former = FormerTable(FormerCheckpoints(settings, deployment), plan, step, registry)
+    deployed = DeployedTable(DeployedCheckpoints(settings, deployment), plan, step, registry)
     last_rebuild = deployment.table_rebuild(step.name)
     inputs = choose_inputs_class(table)(
-        settings, registry, catalog.schema_of(table.topic), former, last_rebuild, TableRecipe(step)
+        settings, registry, catalog.schema_of(table.topic), deployed, last_rebuild, TableRecipe(step)
     )
     try:
-        return former.edit, choose_rows_class(table)(
+        return deployed.edit, choose_rows_class(table)(
             inputs, plan, deployment.generation(step.name) + 1
         ).count_conversion()
     except LostFileError as error:

@@ -31,9 +31,9 @@ from fluvial.stream_apps.worker.validation import Rejection
 
 
 def record_edit(edit: TableEdit, end_offsets: Sequence[int], generation: int) -> RecordedEdit:
-    """Return what it takes to get the former declaration from the new one. ``generation`` is the table's afterwards."""
+    """Return what it takes to get the previous declaration from the new one. ``generation`` is the table's afterwards."""
     columns = {new.name: encode_column(old) for old, new in edit.column_pairs if old != new}
-    checks = encode_checks(edit.former)
+    checks = encode_checks(edit.deployed)
     cleared_columns = sorted(edit.reused_names)
     return RecordedEdit(list(end_offsets), columns, checks, cleared_columns, generation if cleared_columns else 0)
 
@@ -64,8 +64,8 @@ def _undo_edit(table: SqlTable, edit: RecordedEdit, later_names: Mapping[str, tu
     checked_names = set[str]()
     for column in table.columns:
         names = trace_names(later_names[column.name], edit)
-        former = find_definition(later_names[column.name], edit)
-        definition = _redefine(column, former) if names else replace(column, is_nullable=True, is_arrival_time=False)
+        deployed = find_definition(later_names[column.name], edit)
+        definition = _redefine(column, deployed) if names else replace(column, is_nullable=True, is_arrival_time=False)
         columns.append(replace(definition, old_names=tuple(name for name in names if name != column.name)))
         checked_names.update(names)
     checks = [TableCheck(condition, tuple(read_names)) for condition, read_names in edit.checks.items()]
@@ -76,24 +76,24 @@ def _undo_edit(table: SqlTable, edit: RecordedEdit, later_names: Mapping[str, tu
 
 def undo_column_edit(column: SqlColumn, edit: RecordedEdit) -> SqlColumn:
     """Return a column with its present name, as it was declared before an edit."""
-    former = find_definition(column.names, edit)
-    if former is None:
+    deployed = find_definition(column.names, edit)
+    if deployed is None:
         return column
-    names = tuple(dict.fromkeys([*column.names, *former["names"]]))
-    return replace(_redefine(column, former), old_names=names[1:])
+    names = tuple(dict.fromkeys([*column.names, *deployed["names"]]))
+    return replace(_redefine(column, deployed), old_names=names[1:])
 
 
-def _redefine(column: SqlColumn, former: Mapping[str, Any] | None) -> SqlColumn:
-    if former is None:
+def _redefine(column: SqlColumn, deployed: Mapping[str, Any] | None) -> SqlColumn:
+    if deployed is None:
         return column
     # Producers may have sent wider values already. But a default only fits its own type.
-    keeps_type = not former["default"] and keeps_all_values(former["type"], column.type)
+    keeps_type = not deployed["default"] and keeps_all_values(deployed["type"], column.type)
     return replace(
         column,
-        type=column.type if keeps_type else former["type"],
-        is_nullable=former["is_nullable"],
-        default=former["default"] and ColumnDefault(**former["default"]),
-        time_digits=former["time_digits"],
+        type=column.type if keeps_type else deployed["type"],
+        is_nullable=deployed["is_nullable"],
+        default=deployed["default"] and ColumnDefault(**deployed["default"]),
+        time_digits=deployed["time_digits"],
     )
 
 
@@ -103,7 +103,7 @@ class EditReplay:
     def __init__(self, declared: SqlTable, edits: Sequence[RecordedEdit], workspace: Workspace) -> None:
         self._workspace = workspace
         # The declaration before each edit, and the offsets of the events that each removes.
-        self._former_tables: list[SqlTable] = []
+        self._deployed_tables: list[SqlTable] = []
         self._removed_offsets = [np.zeros(0, np.int64) for _ in edits]
         # The names under which the records before each edit have each column.
         self._record_names: list[dict[str, tuple[str, ...]]] = []
@@ -112,7 +112,7 @@ class EditReplay:
         for edit in reversed(edits):
             table = _undo_edit(table, edit, names)
             names = {name: trace_names(later_names, edit) for name, later_names in names.items()}
-            self._former_tables.insert(0, table)
+            self._deployed_tables.insert(0, table)
             self._record_names.insert(0, names)
 
     def _hide_names(self, edit_number: int) -> dict[str, str]:
@@ -122,7 +122,7 @@ class EditReplay:
 
     def declare_for_decoding(self, edit_number: int) -> SqlTable:
         """Return the declaration with which to decode the records just before an edit. It has no constraints."""
-        renamed = rename_columns(self._former_tables[edit_number], self._hide_names(edit_number))
+        renamed = rename_columns(self._deployed_tables[edit_number], self._hide_names(edit_number))
         columns = tuple(
             replace(column, is_nullable=True, old_names=tuple(name for name in names if name != column.name))
             for column, names in zip(renamed.columns, self._record_names[edit_number].values(), strict=True)
@@ -134,15 +134,15 @@ class EditReplay:
         decoded = open_table(self.declare_for_decoding(edit_number), self._workspace, table.partition)
         records, offsets = read_as_declared(decoded, flow, rows)
         records = records.rename_columns({hidden: name for name, hidden in self._hide_names(edit_number).items()})
-        types = {column.name: column.type for column in self._former_tables[edit_number].columns}
+        types = {column.name: column.type for column in self._deployed_tables[edit_number].columns}
         converted = RowConversion(types, table).convert(records)
         is_invalid = converted.is_invalid
         if not is_invalid.any():
             return converted.rows, offsets
         # The edit that has removed a row is the last one before which it was valid. Without one, it has never counted.
         is_refused = is_invalid
-        for number in reversed(range(edit_number, len(self._former_tables))):
-            is_removed = is_refused & self._find_valid(records, types, self._former_tables[number])
+        for number in reversed(range(edit_number, len(self._deployed_tables))):
+            is_removed = is_refused & self._find_valid(records, types, self._deployed_tables[number])
             self._removed_offsets[number] = np.append(self._removed_offsets[number], offsets[is_removed])
             is_refused = is_refused & ~is_removed
         _reject(table, flow, offsets, {rule: mask & is_refused for rule, mask in converted.violations.items()})
@@ -155,13 +155,13 @@ class EditReplay:
         if len(numbers) and not table.declared.primary_key:
             table.erase(lambda events: np.isin(offset_of_event(numbers_of(events, ID)), numbers))
 
-    def _find_valid(self, records: pa.Table, record_types: Mapping[str, str], former: SqlTable) -> Mask:
-        unchecked = open_table(replace(former, checks=()), self._workspace, 0)
+    def _find_valid(self, records: pa.Table, record_types: Mapping[str, str], deployed: SqlTable) -> Mask:
+        unchecked = open_table(replace(deployed, checks=()), self._workspace, 0)
         converted = RowConversion(record_types, unchecked).convert(records)
-        # Former checks use former names.
-        rows = with_columns(converted.rows, {old: converted.rows[new] for old, new in former.new_names.items()})
-        types = {name: column.type for column in former.columns for name in column.names}
-        return ~unite_masks([converted.is_invalid, *find_violations(former, rows, types).values()], len(rows))
+        # Previous checks use previous names.
+        rows = with_columns(converted.rows, {old: converted.rows[new] for old, new in deployed.new_names.items()})
+        types = {name: column.type for column in deployed.columns for name in column.names}
+        return ~unite_masks([converted.is_invalid, *find_violations(deployed, rows, types).values()], len(rows))
 
 
 def _reject(table: StoredTable, flow: Flow, offsets: I64, violations: dict[str, Mask]) -> None:

@@ -12,7 +12,7 @@ from fluvial.deployment.changes.views.edits.earlier_names import ABSENT_SUFFIX
 from fluvial.deployment.changes.views.edits.replay import encode_checks, encode_column
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 
-# For each restored column, the name with which it is declared at some time, and then its former ones.
+# For each restored column, the name with which it is declared at some time, and then its previous ones.
 ColumnNames = Mapping[str, tuple[str, ...]]
 # In a definition that an undo has recorded: all names of the column afterwards. It no longer has the undone ones.
 _RESTORED_NAMES = "restored_names"
@@ -56,8 +56,8 @@ class UndoneRenames:
             if not recorded_names:  # a column that was dropped and added again counts as the same
                 cleared_names.discard(after[0])
             if recorded_names or before != after:
-                former_names = list(dict.fromkeys([*before, *recorded_names]))
-                columns[after[0]] = {**columns.get(after[0], {}), **encode_column(column), "names": former_names}
+                old_names = list(dict.fromkeys([*before, *recorded_names]))
+                columns[after[0]] = {**columns.get(after[0], {}), **encode_column(column), "names": old_names}
         return RecordedEdit(edit.end_offsets, columns, encode_checks(self._table), sorted(cleared_names))
 
     def _rename_back(self, names: ColumnNames, end_offsets: Sequence[int]) -> RecordedEdit:
@@ -86,7 +86,7 @@ def _find_position(edit: RecordedEdit) -> int:
 
 
 def _has_renames(edit: RecordedEdit) -> bool:
-    return any(name != _find_declared_name(former) for name, former in edit.columns.items())
+    return any(name != _find_declared_name(deployed) for name, deployed in edit.columns.items())
 
 
 def _find_declared_name(definition: Mapping[str, Any]) -> str:
@@ -95,7 +95,7 @@ def _find_declared_name(definition: Mapping[str, Any]) -> str:
 
 def _follow_names(names: tuple[str, ...], edit: RecordedEdit) -> tuple[str, ...]:
     """Return the names of a column after an edit."""
-    new_names = {_find_declared_name(former): name for name, former in edit.columns.items()}
+    new_names = {_find_declared_name(deployed): name for name, deployed in edit.columns.items()}
     if names[0] in edit.columns and names[0] not in new_names:  # it is dropped, and another one has its name
         return (f"{names[0]}_{_find_position(edit)}{ABSENT_SUFFIX}",)
     if names[0] in new_names and (restored_names := edit.columns[new_names[names[0]]].get(_RESTORED_NAMES)):

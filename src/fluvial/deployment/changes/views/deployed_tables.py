@@ -52,7 +52,7 @@ Snapshot = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class FormerPartition:
+class DeployedPartition:
     """A partition of a table, as the ``component`` of a checkpoint."""
 
     number: int
@@ -70,13 +70,13 @@ class FormerPartition:
 
 
 @dataclass(frozen=True, slots=True)
-class OvertakenPartition(FormerPartition):
+class OvertakenPartition(DeployedPartition):
     """A stored partition, and the ``removals`` that bring its frozen states to the end of a replay."""
 
     removals: Removals
 
 
-class FormerCheckpoints:
+class DeployedCheckpoints:
     """The checkpoints, and the seeds of unfinished rebuilds, at one moment. Blocking."""
 
     def __init__(self, settings: Settings, deployment: DeploymentRecord) -> None:
@@ -134,7 +134,7 @@ class FormerCheckpoints:
         return self.load(candidates)
 
 
-class FormerTable:
+class DeployedTable:
     """Blocking. Raises a `FluvialError` if Kafka or the store does not answer.
 
     Attributes:
@@ -148,7 +148,7 @@ class FormerTable:
 
     def __init__(
         self,
-        checkpoints: FormerCheckpoints,
+        checkpoints: DeployedCheckpoints,
         plan: TopicPlan,
         step: TableStep,
         registry: Registry,
@@ -267,8 +267,8 @@ class FormerTable:
 
     @property
     def keyed_table(self) -> SqlTable:
-        """The former declaration, with the record key by which its rows are divided."""
-        table = self.edit.former
+        """The previous declaration, with the record key by which its rows are divided."""
+        table = self.edit.deployed
         if "record key" not in self.description:
             return table
         name = self.description["record key"][1:-1]
@@ -316,7 +316,7 @@ class FormerTable:
         return self.edit.describe_key(self.description.get("record key", ""))
 
     @cached_property
-    def partitions(self) -> list[FormerPartition]:
+    def partitions(self) -> list[DeployedPartition]:
         """All partitions.
 
         This converts the private copies of views, if no worker has. One without any state is empty, at offset 0.
@@ -327,10 +327,10 @@ class FormerTable:
             own = self.snapshots[number]["components"][self.step.name] if number in self.snapshots else None
             if own is None or not self.has_other_topic:
                 own = begin_table(self._list_sources(number), own)
-            partitions.append(FormerPartition(number, own))
+            partitions.append(DeployedPartition(number, own))
         return self._add_origin_offsets(partitions) if self.was_unrouted else partitions
 
-    def _add_origin_offsets(self, partitions: Sequence[FormerPartition]) -> list[FormerPartition]:
+    def _add_origin_offsets(self, partitions: Sequence[DeployedPartition]) -> list[DeployedPartition]:
         """Return the partitions of division 0 as tasks."""
         origin_offsets = tuple(one.next_offset if one.number in self.snapshots else 0 for one in partitions)
         tasks = []
@@ -346,14 +346,14 @@ class FormerTable:
             tasks.append(replace(partition, component={**partition.component, "history": history.to_json()}))
         return tasks
 
-    def list_forks(self, view: str) -> list[FormerPartition]:
+    def list_forks(self, view: str) -> list[DeployedPartition]:
         """Return the rows that a view has of its own, where the log is shortened but continues them."""
         if self.restored is not None:
             return []
         forks = []
         for number, snapshot in self._checkpoints.load_component(self._plan.topic, view).items():
             sources = replace(self._list_sources(number), load_checkpoint=partial(dict, snapshot))
-            fork = FormerPartition(number, begin_table(sources))
+            fork = DeployedPartition(number, begin_table(sources))
             if 0 < sources.log_start <= fork.next_offset:
                 forks.append(fork)
         return forks
@@ -382,7 +382,7 @@ class FormerTable:
         )
         return max((component["next_offset"] for component in next(states, {}).values()), default=0)
 
-    def open(self, partition: FormerPartition, declared: SqlTable | None = None) -> StoredTable:
+    def open(self, partition: DeployedPartition, declared: SqlTable | None = None) -> StoredTable:
         """Return the rows of a partition without converting them, by default under the present declaration."""
         table = open_table(declared or self.step.table, self.workspace, partition.number)
         table.restore(partition.component["arrays"])
@@ -392,16 +392,16 @@ class FormerTable:
             erase_rows(table, mark)
         return table
 
-    def list_erasures(self, partition: FormerPartition) -> list[ErasureMark]:
+    def list_erasures(self, partition: DeployedPartition) -> list[ErasureMark]:
         """Return the marks that restored rows lack, by both the stored and the declared names of their columns."""
         marks = self.restored.erasures.get(partition.number, ()) if self.restored else ()
         return list(dict.fromkeys([*marks, *(mark.rename_column(self.step.table.new_names) for mark in marks)]))
 
-    def open_unedited(self, partition: FormerPartition) -> StoredTable:
-        """Return the rows of a partition, under the former declaration."""
+    def open_unedited(self, partition: DeployedPartition) -> StoredTable:
+        """Return the rows of a partition, under the previous declaration."""
         # The private copies of views have been merged under the present one.
         is_merged = partition.number not in self.snapshots and partition.history.periods
-        return self.open(partition, self.step.table if is_merged else self.edit.former)
+        return self.open(partition, self.step.table if is_merged else self.edit.deployed)
 
     def _add_listed_partitions(self) -> None:
         deployment = self._checkpoints.deployment

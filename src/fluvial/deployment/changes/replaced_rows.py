@@ -12,7 +12,7 @@ from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.sinks.app import MakeDeadLetters
 
 
-def skipping_former_rows(
+def skipping_replaced_rows(
     dead_letters: MakeDeadLetters, schema: Mapping[str, Any], generation: int, schemas: SchemaSource
 ) -> MakeDeadLetters:
     """Return ``dead_letters`` without those of undecodable rows below ``generation``: a rebuild replaces these rows.
@@ -23,14 +23,14 @@ def skipping_former_rows(
         return dead_letters
     decoder = Decoder({**schema, "fields": [f for f in schema["fields"] if f["name"] == "generation"]}, schemas)
 
-    def without_former_rows(records: RecordColumns, errors: Sequence[RowError]) -> Sequence[ProducerRecord]:
+    def without_replaced_rows(records: RecordColumns, errors: Sequence[RowError]) -> Sequence[ProducerRecord]:
         if errors:
             rows = decoder.decode(records)
-            is_former = rows.ok & (rows.longs("generation").values < generation)
-            errors = [error for error in errors if error.stage != STAGE or not is_former[error.row]]
+            is_replaced = rows.ok & (rows.longs("generation").values < generation)
+            errors = [error for error in errors if error.stage != STAGE or not is_replaced[error.row]]
         return dead_letters(records, errors)
 
-    return without_former_rows
+    return without_replaced_rows
 
 
 def select_versions(

@@ -1,4 +1,4 @@
-"""The former version of a changed view, which a worker keeps running until the new one has caught up.
+"""The previous version of a changed view, which a worker keeps running until the new one has caught up.
 
 It continues its state and generation under the name ``former:VIEW``. Its plan exists only in workers that ran it before the
 change. Nothing depends on it: in any other worker it ends, and its table keeps the rows that it has.
@@ -16,10 +16,10 @@ from fluvial.stream_apps.worker.stage_factory import StageFactory
 
 
 @dataclass(frozen=True)
-class FormerViewStep(ViewStep):
+class ReplacedViewStep(ViewStep):
     """The step of a view as it was before its rebuild. It only runs in partitions that have its state."""
 
-    is_former = True
+    is_replaced = True
 
     @property
     def name(self) -> str:
@@ -29,7 +29,7 @@ class FormerViewStep(ViewStep):
         return {SELECT_OF + self.name: self.view.digest}
 
 
-def add_former_views(factory: StageFactory, running: StageFactory) -> StageFactory:
+def add_replaced_views(factory: StageFactory, running: StageFactory) -> StageFactory:
     """Return the factory of a new revision, with the running versions of the views that stay live."""
     steps = {step.name: step for plan in running.plans.values() for step in plan.steps if isinstance(step, ViewStep)}
     for name in factory.deployment.live_former_views:
@@ -40,10 +40,10 @@ def add_former_views(factory: StageFactory, running: StageFactory) -> StageFacto
     return factory
 
 
-def add_former_encoders(writers: TopicEncoders, running: TopicEncoders, factory: StageFactory) -> TopicEncoders:
-    """Add what former versions need. Their rows have other schemas, so those encoders have the names of the steps."""
+def add_replaced_encoders(writers: TopicEncoders, running: TopicEncoders, factory: StageFactory) -> TopicEncoders:
+    """Add what previous versions need. Their rows have other schemas, so those encoders have the names of the steps."""
     encoders = {topic: encoder for topic, encoder in running.encoders.items() if not topic.startswith(FORMER_PREFIX)}
-    for step in (step for plan in factory.plans.values() for step in plan.steps if isinstance(step, FormerViewStep)):
+    for step in (step for plan in factory.plans.values() for step in plan.steps if isinstance(step, ReplacedViewStep)):
         encoders[step.name] = running.encoders.get(step.name, running.encoders[step.view.result_topic])
     return replace(writers, encoders={**encoders, **writers.encoders})
 
@@ -63,7 +63,7 @@ def _add_view(factory: StageFactory, running: StageFactory, running_name: str, v
     plans = dict(factory.plans)
     for place, topic in view.topics.items():
         plan = plans.get(topic, replace(running.plans[topic], steps=()))
-        plans[topic] = replace(plan, steps=(*plan.steps, FormerViewStep(view, place)))
+        plans[topic] = replace(plan, steps=(*plan.steps, ReplacedViewStep(view, place)))
     rebuild = replace(running.deployment.rebuilds.get(running_name, Rebuild(view.digest, 0)), status="done")
     return replace(
         factory,
