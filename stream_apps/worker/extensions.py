@@ -1,12 +1,13 @@
 """What tables and views add to a worker besides their operators: timers, background services, and options of the clients."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from typing import NamedTuple
 
 from fluvial.base.diagnostics.metrics import MetricFamily
 from fluvial.base.transport.app import FetchOptions
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.stream_apps.worker.stage import PartitionStage
 
@@ -34,6 +35,11 @@ class WorkerExtension:
 
     def on_batch(self, state: PartitionState) -> None:
         """Note that a partition has processed a batch. Its output is among the unfinished tasks."""
+
+    def list_marks_for_packs(self, topic: str, tasks: Set[int]) -> list[ProducerRecord]:
+        """Return the marks that a router should send behind its live packs for some partitions of a task topic."""
+        del topic, tasks
+        return []
 
     def on_barriers(self) -> None:
         """Note that Kafka has acknowledged barriers of this worker."""

@@ -173,7 +173,13 @@ class Routers(WorkerExtension):
 
     async def _publish(self, state: PartitionState, records: list[ProducerRecord]) -> None:
         self._require_task(state)
-        publishing = self._publishers.publish_and_wait([EncodedRecords(state.tp.topic, records)])
+        topic = state.tp.topic
+        is_live = state in self._running and not self._running[state].router.unrouted
+        tasks = {record.partition for record in records if is_live and record.value is not None}
+        marks = [
+            mark for extension in self._context.extensions for mark in extension.list_marks_for_packs(topic, tasks)
+        ]
+        publishing = self._publishers.publish_and_wait([EncodedRecords(topic, [*records, *marks])])
         # A cancelled delivery would count as a failure of the worker's publisher.
         await asyncio.shield(start_task(publishing, self._deliveries))
 

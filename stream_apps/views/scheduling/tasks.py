@@ -1,4 +1,7 @@
-"""What views add to a worker: they write barriers and early marks, need quicker fetches, and have a disk cache."""
+"""The background work that views add to a worker: writing their marks and barriers, and reporting their positions.
+
+A timer writes the due marks once a second. While the process has CPU time to spare, an *early flush* does so more often.
+"""
 
 import asyncio
 from collections.abc import Collection, Iterable, Iterator, Set
@@ -12,13 +15,14 @@ from fluvial.base.transport.app import VIEW_COMMIT_BURST, FetchOptions
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.fetch_pace import BACKLOG_WAIT_MS
 from fluvial.base.transport.offsets import PartitionId
+from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.errors import CheckpointError, CorruptRecordBatchError
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
 from fluvial.stream_apps.views.freshness.waits import WaitWatch
-from fluvial.stream_apps.views.messages.marks import refresh_mark
-from fluvial.stream_apps.views.runtime.progress import list_positions, list_progress
+from fluvial.stream_apps.views.messages.marks import refresh_mark, with_memory_limit
+from fluvial.stream_apps.views.runtime.progress import ViewProgress, list_positions, list_progress
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.scheduling.broker_clock import CLOCK_SKEW_SECONDS, BrokerClock
 from fluvial.stream_apps.views.scheduling.cache_tasks import CacheTasks
@@ -109,6 +113,7 @@ class ViewTasks(WorkerExtension):
         await self._cache_tasks.wait_for_room()
 
     def choose_delay(self, stage: PartitionStage, batch: FetchedBatch) -> float:
+        """Let the events of dirty views wait for the next mark, so that both are processed as one batch."""
         plan = stage.plan
         is_shuffled = plan.views and not plan.tables
         if is_shuffled or batch.next_offset < batch.log_end:
@@ -126,20 +131,45 @@ class ViewTasks(WorkerExtension):
             return 0.0
         if not plan.views:
             return BATCH_DELAY_SECONDS
-        if not all(progress.is_dirty for progress in list_progress([stage])):  # it may get no mark
-            return 0.0
-        return MARK_DELAY_SECONDS
+        return MARK_DELAY_SECONDS if _will_get_mark(stage) else 0.0
 
     def on_batch(self, state: PartitionState) -> None:
         self._note_positions(state)
         self._cache_tasks.on_batch()
         self._has_new_batches = True
+        if state.waiting and not _will_get_mark(state.stage):  # the mark for which they were delayed has just been read
+            state.waiting_is_due.set()
         if self._needs_early_flush(state.stage):
             self._early_flush.fire()
         elif state.stage.plan.views and not state.stage.is_backlog and self._context.is_live:
             # Readers wait for the positions, which count when Kafka has the output.
             for delivery in state.unfinished:
                 delivery.add_done_callback(lambda _: self._context.app.early_commit.fire())
+
+    def list_marks_for_packs(self, topic: str, tasks: Set[int]) -> list[ProducerRecord]:
+        """Let cheap views without barriers refresh in the batch that brings their records.
+
+        A mark of their own would take a further trip through Kafka, and wait for the timer although the router has just waited.
+        """
+        context = self._context
+        if not (context.is_following and context.clients.measures_costs and context.cpu_budget.has_spare_time()):
+            return []
+        marks = []
+        for task in sorted(tasks):
+            if (state := context.states.get(TP(topic, task))) and (views := self._list_prompt_views(state.stage)):
+                mark = refresh_mark(state.stage.plan, task, collect_generations(views)[topic])
+                marks.append(with_memory_limit(mark, context.factory.settings.view_memory_mb))
+        return marks
+
+    def _list_prompt_views(self, stage: PartitionStage) -> list[ViewProgress]:
+        """Return the views that can afford a refresh for each pack. One that is still dirty gets its mark from the timer."""
+        suspended = {branch.step.name for branch in stage.branches if branch.is_suspended}
+        return [
+            progress
+            for progress in list_progress([] if stage.is_backlog else [stage])
+            if not (progress.has_barriers or progress.is_dirty or progress.view.name in suspended)
+            if progress.rest_seconds <= FLUSH_SECONDS and not self._choose_lag_ms(progress.view)
+        ]
 
     def on_skipped(self, state: PartitionState) -> None:
         if state.stage.plan.views:  # no further batch may come
@@ -197,6 +227,7 @@ class ViewTasks(WorkerExtension):
         return not stage.is_backlog and self._context.needs_refresh(stage)
 
     async def _flush_early(self) -> None:
+        """Write the due marks before the next tick of the timer, if there is CPU time for that."""
         context = self._context
         states = [state for state in context.list_states() if self._needs_early_flush(state.stage)]
         if not (states or self._is_clock_due_soon()) or not context.is_following:
@@ -207,7 +238,10 @@ class ViewTasks(WorkerExtension):
             await self._write_marks()
 
     async def _write_marks(self) -> None:
-        """The worker's own timer visits one partition after the other, which takes long if all are busy."""
+        """Begin the next round of epochs if the last one has ended, and write the marks that continue unfinished work.
+
+        It visits the partitions concurrently. The `Flusher` takes one after the other, which is slow if all are busy.
+        """
         context = self._context
         if not context.is_following:
             return
@@ -353,3 +387,8 @@ class ViewTasks(WorkerExtension):
         if (has_traffic or self._sinks.slow_topics) and self._context.is_following:
             topics = {view.result_topic for plan in self._context.factory.plans.values() for view in plan.views}
             await asyncio.to_thread(self._sinks.poll, topics)
+
+
+def _will_get_mark(stage: PartitionStage) -> bool:
+    """Return whether all views of a stage are dirty, so that none has to see new records in order to ask for a mark."""
+    return all(progress.is_dirty for progress in list_progress([stage]))

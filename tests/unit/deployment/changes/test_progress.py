@@ -55,10 +55,8 @@ def test_views_under_traffic_need_one_checkpoint_for_each_topic_of_their_longest
     monkeypatch.setattr(progress, "read_logs", read_growing_logs)
     monkeypatch.setattr(progress, "CheckpointFollower", Mock())
     monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
-    views = [
-        Mock(PlannedView, declared=View("v", ""), tables={}, route=["readings", *["shuffle"] * (number % 3)])
-        for number in range(20)
-    ]
+    routes = [["readings", *["shuffle"] * (number % 3)] for number in range(20)]
+    views = [Mock(PlannedView, declared=View("v", ""), tables={}, route=route) for route in routes]
     rebuild = RebuildProgress(Settings(), Mock(rebuilds={}), views)
 
     while rebuild.poll() is not None:

@@ -93,6 +93,21 @@ async def test_a_live_view_waits_for_the_timer_only_under_load(has_spare_time, l
     assert worker.publishers._main.publish_records.await_count == marks
 
 
+@pytest.mark.parametrize("has_spare_time", [True, False])
+def test_a_mark_that_comes_with_its_records_refreshes_only_views_without_a_lag(has_spare_time):
+    stages = Stages(Declaration.from_sql(SQL + "CREATE MATERIALIZED VIEW later WITH (lag = '1 hour') AS FROM sales;"))
+    stage = stages.new("sales")
+    worker = new_worker(stages.deployment, stage)
+    worker.context.cpu_budget = mock.Mock(has_spare_time=lambda: has_spare_time)
+    event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
+
+    marks = worker.extension(ViewTasks).list_marks_for_packs("sales", {0, 1})
+    records = [PlainRecord(0, 1, b"a", event), *(PlainRecord(1, 1, mark.key, None, mark.headers) for mark in marks)]
+    output = stage.process(columns_of("sales", 0, records, len(records)))
+
+    assert [changes.view.name for changes in output.changes] == (["shops"] if has_spare_time else [])
+
+
 @pytest.mark.parametrize("ending", ["mark", "hand-over"])
 async def test_the_events_of_a_dirty_view_wait_for_its_mark(ending, monkeypatch):
     monkeypatch.setattr("fluvial.stream_apps.views.scheduling.tasks.MARK_DELAY_SECONDS", 3600)
