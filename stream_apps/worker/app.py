@@ -183,24 +183,24 @@ class Worker:
             FluvialError: a stage cannot be restored, or a topic has changed. The worker must then be stopped.
         """
         await self._check_topics()
-        former_plans = self.context.factory.plans
-        former_deployment = self.context.factory.deployment
+        previous_plans = self.context.factory.plans
+        previous_deployment = self.context.factory.deployment
         async with self._changing_stages:
             await self.assignment.wait_for_restores()
             self.context.switch_revision(factory, guard)
             if guard is not None:  # checkpoints of a new topic must name its log too
-                new_ids = {topic: id_ for topic, id_ in guard.topic_ids.items() if topic not in former_plans}
+                new_ids = {topic: id_ for topic, id_ in guard.topic_ids.items() if topic not in previous_plans}
                 self.app.topic_ids = {**self.app.topic_ids, **new_ids}
             self.path.replace_writers(writers)
             await self._reload_stages()
         has_idle_partitions = self.assignment.unused or self.assignment.list_outdated() or self._sealed.is_waiting
-        if has_idle_partitions or factory.plans.keys() != former_plans.keys():
+        if has_idle_partitions or factory.plans.keys() != previous_plans.keys():
             topics = [BatchTopic(topic, factory.partitions[topic]) for topic in factory.plans]
             await self.app.resubscribe(topics, self._scheduler.consume, self.assignment.drop_outdated)
-        await self.publishers.end_revision(_list_outputs(former_plans) - _list_outputs(factory.plans))
+        await self.publishers.end_revision(_list_outputs(previous_plans) - _list_outputs(factory.plans))
         self.app.revision = factory.deployment.revision
         self.app.early_commit.fire()
-        self._early_checkpoints.follow_revision(former_deployment)
+        self._early_checkpoints.follow_revision(previous_deployment)
         self.context.pauses.retry_soon()
 
     async def _reload_stages(self) -> None:

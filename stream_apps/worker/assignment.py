@@ -213,24 +213,24 @@ class Assignment:
         Tables and views are restored from a snapshot, which shares their files. The runners of unchanged views move over
         as they are.
         """
-        former = state.stage
+        previous = state.stage
         factory = self.context.factory
         rebuilds = await asyncio.to_thread(factory.describe_rebuilds, *state.tp)
-        seeds = await self._load_seeds(state.tp, rebuilds.list_seeds_since(former.rebuilds))
+        seeds = await self._load_seeds(state.tp, rebuilds.list_seeds_since(previous.rebuilds))
         async with state.checkpointing, state.lock:
             if state.broken:
                 return
             topic, number = state.tp
             snapshot, stage = await asyncio.to_thread(
-                lambda: (former.state(), factory.new_stage(topic, number, former))
+                lambda: (previous.state(), factory.new_stage(topic, number, previous))
             )
-            snapshot["read_offset"] = former.live_offset  # all operators may be new, and so behind the consumer
-            snapshot[USAGE] = former.usage.report()
+            snapshot["read_offset"] = previous.live_offset  # all operators may be new, and so behind the consumer
+            snapshot[USAGE] = previous.usage.report()
             for component in snapshot["components"].values():
                 component["arrays"] = arrays_of(component["arrays"])
             await self._restore_stage(stage, snapshot, seeds)
-            stage.unread_offsets = former.unread_offsets
-            stage.newest_record_ms = former.newest_record_ms
+            stage.unread_offsets = previous.unread_offsets
+            stage.newest_record_ms = previous.newest_record_ms
             if stage.branches:
                 state.replace_stage(stage)
                 self.context.metrics.assigned(stage)

@@ -1,6 +1,6 @@
 """Refuse a view that was edited to read other topics, without `fluvial apply`.
 
-A stage compares declarations with its own checkpoint, in which such a step looks new. Its rows would mix with the former ones.
+A stage compares declarations with its own checkpoint, in which such a step looks new. Its rows would mix with the stored ones.
 """
 
 from collections import defaultdict

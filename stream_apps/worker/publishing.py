@@ -73,7 +73,7 @@ class Publishers:
         await wait_for_deliveries(deliveries)
 
     async def end_revision(self, unused_topics: Set[str]) -> None:
-        """Wait for the results of the former revision, and forget the topics that get no more."""
+        """Wait for the results of the previous revision, and forget the topics that get no more."""
         if self._main is not None:
             await self._main.flush()
             if unused_topics:

@@ -20,7 +20,7 @@ from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY, attach_sources
 
-# Followed by the name of a view: that of its former version, which runs while the view is rebuilt.
+# With the name of a view behind it, this names the replaced version, which runs while the view is rebuilt. It is stored.
 FORMER_PREFIX = "former:"
 _NO_OFFSETS = np.zeros(0, np.int64)
 # Routed records are named by their offset in the table's topic times this, plus their partition.
@@ -141,11 +141,11 @@ class StageRebuilds:
         components = {}
         for name, component in attach_sources(snapshot["components"]).items():
             stored = component.get("generation", snapshot["generation"])
-            former = FORMER_PREFIX + name.removeprefix(FORMER_PREFIX)
+            replaced = FORMER_PREFIX + name.removeprefix(FORMER_PREFIX)
             is_running = not component.get(IS_LEFT_OUT) and PAUSED not in component
-            if is_running and former in self._names and stored == self.generation(former):
-                components[former] = {**component, "owner": former, "head": former}
-            if name == former:
+            if is_running and replaced in self._names and stored == self.generation(replaced):
+                components[replaced] = {**component, "owner": replaced, "head": replaced}
+            if name == replaced:
                 continue
             current = self.deployment.generation(component["owner"])
             if stored > current and name in self._names:
@@ -169,7 +169,7 @@ class StageRebuilds:
         return sorted({seed.name for seed in seeds if seed.is_unfinished})
 
     def list_ended_operators(self, snapshot: Mapping[str, Any] | None) -> set[str]:
-        """Return the former versions of views of which a checkpoint has no state."""
+        """Return the replaced versions of views of which a checkpoint has no state."""
         names = {name for name in self._names if name.startswith(FORMER_PREFIX)}
         return names.difference(self.current_components(snapshot) if snapshot and names else ())
 

@@ -61,11 +61,11 @@ class PartitionStage:
         partitions: Mapping[str, int] | None = None,
         settings: WorkerSettings | None = None,
         branches: Sequence[Branch] | None = None,
-        former: "PartitionStage | None" = None,
+        previous: "PartitionStage | None" = None,
     ) -> None:
         """Create a stage with an empty state, unless it gets ``branches``.
 
-        It may take parts of a ``former`` stage. It must then `restore` the present state of that, which must not run again.
+        It may take parts of a ``previous`` stage. It must then `restore` the present state of that, which must not run again.
         """
         self.plan = plan
         self.partition = partition
@@ -100,7 +100,7 @@ class PartitionStage:
         # The live offset, in case all branches are suspended.
         self._read_offset = 0
         self._validated_ahead: dict[int, tuple[RecordColumns, tuple[StageBatch, list[RowError]]]] = {}
-        predecessors = {branch.step.name: branch.operator for branch in former.branches} if former else {}
+        predecessors = {branch.step.name: branch.operator for branch in previous.branches} if previous else {}
         if branches is None:
             branches = [self.new_branch(step, predecessors.get(step.name)) for step in plan.steps]
         self.branches: list[Branch] = list(branches)

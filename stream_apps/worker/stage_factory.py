@@ -49,8 +49,8 @@ class StageFactory:
             first_offsets=self.first_offsets,
         )
 
-    def new_stage(self, topic: str, partition: int, former: PartitionStage | None = None) -> PartitionStage:
-        """Return a stage with an empty state; for ``former``, see `PartitionStage`."""
+    def new_stage(self, topic: str, partition: int, previous: PartitionStage | None = None) -> PartitionStage:
+        """Return a stage with an empty state; for ``previous``, see `PartitionStage`."""
         plan = self.plans[topic]
         ratio, run = self.settings.dead_letter_ratio, self.settings.dead_letter_run
         return PartitionStage(
@@ -63,5 +63,5 @@ class StageFactory:
             rebuilds=self.describe_rebuilds(topic, partition),
             partitions=self.partitions,
             settings=self.settings,
-            former=former,
+            previous=previous,
         )

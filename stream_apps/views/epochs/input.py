@@ -192,9 +192,9 @@ class EpochInput:
 
     def continue_after(self, settled: Sequence["EpochInput"]) -> None:
         """Begin as if all senders had ended the last epoch of some inputs, none of which is dirty."""
-        epoch = max(former.finished_epoch for former in settled)
+        epoch = max(one.finished_epoch for one in settled)
         self.has_epochs = True
-        self.is_local = all(former.is_local for former in settled)
+        self.is_local = all(one.is_local for one in settled)
         self._aligner.begin_after(epoch)
         self.horizons.begin_with(settled[0].horizons.advance_to(epoch))
 

@@ -1,4 +1,7 @@
-"""Decides when a view asks for a refresh. Only the marks have an effect, so this may use clocks, and is in no checkpoint."""
+"""Decides when a view asks for a refresh in its own partition.
+
+Only the marks in the log have an effect on the view. So this decision may use clocks, and none of it is in a checkpoint.
+"""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -32,7 +35,10 @@ class MarkRequests:
         self._rows_due = (0.0, 0)
 
     def review(self, runners: Sequence[ViewRunner], dirty: Sequence[ViewRunner], newest_event_ms: int) -> ViewProgress:
-        """Find out which of the view's runners need a mark, and return its progress."""
+        """Note which runners need a mark, and return the progress of the view.
+
+        ``runners`` are those of the views that it reads, followed by its own, and ``dirty`` is a subset of them.
+        """
         *scanned, own = runners
         continuing = list(filter(can_continue, scanned))
         own_has_work = own in dirty if own.input.is_local else can_continue(own)
@@ -79,7 +85,7 @@ class MarkRequests:
         return due_ms
 
     def list_unpublished_offsets(self, runners: Sequence[ViewRunner]) -> list[int]:
-        """Return from which offsets on rows or alerts wait for a refresh."""
+        """Return for each runner or alert that waits for a refresh the offset from which on it does."""
         offsets = [runner.published_before for runner in runners if runner.is_dirty or self._needs_memory_mark(runner)]
         alert_offset = self._find_pending_alert(runners[-1])
         return offsets if alert_offset is None else [*offsets, alert_offset]
@@ -109,20 +115,23 @@ class MarkRequests:
         return self._timer.now > runner.marked_at + (_choose_rest(runner) if self._timer.measures_costs else 0.0)
 
     def _needs_memory_mark(self, runner: ViewRunner) -> bool:
-        """Return whether this worker's memory limit cannot wait for the next mark. Barriers may be those of other workers."""
+        """Return whether a runner needs a mark only in order to get this worker's memory limit.
+
+        A view with barriers cannot wait for its next mark, because all of these may come from other workers.
+        """
         memory_mb = self._context.settings.view_memory_mb
         if not runner.input.is_local:
             return memory_mb != runner.dataflow.memory_mb
         return memory_mb > runner.dataflow.memory_mb and runner.dataflow.status.needs_memory
 
     def _needs_alert_mark(self, runner: ViewRunner) -> bool:
-        """Return whether alerts are pending that the end of no epoch would update."""
+        """Return whether a runner has pending alerts, and no epoch whose end would update them."""
         if runner.alerts is None or self._find_pending_alert(runner) is None:
             return False
         return not runner.alerts.has_begun or not runner.is_dirty
 
     def _find_pending_alert(self, runner: ViewRunner) -> int | None:
-        """Return the offset of the first change whose alert this worker must bring about."""
+        """Return the offset of the first change whose alert has yet to fire or resolve, unless a command holds it."""
         if (alerts := runner.alerts) is None:
             return None
         rebuild = self._context.deployment.rebuilds.get(self._step.name)
@@ -146,11 +155,11 @@ class MarkRequests:
 
 
 def can_continue(runner: ViewRunner) -> bool:
-    """Return whether a refresh gets it further, without a new epoch."""
+    """Return whether a runner has work that a refresh would advance without a new epoch."""
     return runner.input.is_due or runner.dataflow.is_behind or runner.dataflow.needs_table
 
 
 def _choose_rest(runner: ViewRunner) -> float:
-    """Return how many seconds apart its refreshes should be, by the cost of the last."""
+    """Return how many seconds apart the refreshes of a runner should be, judging by the cost of the last one."""
     is_busy = runner.schedule.unrefreshed_bytes and runner.is_dirty and not runner.input.is_due
     return runner.statement_seconds / (BUSY_SHARE if is_busy else IDLE_SHARE)

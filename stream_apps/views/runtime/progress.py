@@ -1,4 +1,4 @@
-"""How far a view is in one partition. Its operator replaces this after each batch, so other threads can read it at any time."""
+"""The progress of a view in one partition. Its operator replaces it after each batch, so other threads can read it safely."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -18,21 +18,28 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)  # never changed, but a frozen one is slow to create
 class ViewProgress:
-    """The progress of one view in one partition. See `EpochInput` for the epochs.
+    """The progress of one view in one partition, from which the worker decides when to write marks.
 
     Attributes:
-        generations: what its barriers say for itself and for the views that it reads, by name.
-        has_barriers: also true of a view that has them for its readers.
-        is_dirty: whether rows or barriers are not published yet.
-        is_bystander: whether it is only dirty because a view that it reads has an epoch for others.
-        needs_mark: whether it can continue with a mark of its own, and so does not wait for a barrier.
-        rest_seconds: how far apart its refreshes should be, by the cost of the last.
-        clock_due_ms: from when it needs an epoch even without changes; infinite without a clock.
-        rows_due_ms: when the clock first changes a row. For a view with a lag, this is more exact than ``clock_due_ms``.
-        newest_change_ms: the timestamp through which an epoch would have all its changes.
-        newest_scanned_epoch: that of the views that it reads. Its next epoch must be later.
-        scanned_entries: how many messages of the views that it reads wait for its next epoch.
-        published_before: while it is dirty, the offset before which it is not.
+        place: the table whose partition this is, or `SHUFFLE`.
+        generations: the generations that its barriers name for itself and for the views that it reads, by name.
+        has_barriers: whether its epochs span all partitions. That may be only because a view that reads it needs this.
+        is_dirty: whether it has rows or barriers to publish.
+        is_bystander: whether it is only dirty because a view that it reads is in an epoch that began for other readers.
+        needs_mark: whether it can continue with a mark in this partition alone, and so does not wait for a barrier.
+        rest_seconds: how far apart its refreshes should be, judging by the cost of the last one.
+        clock_due_ms: the time from which on it needs an epoch even without changes; infinite if it does not use ``now()``.
+        rows_due_ms: the time at which the clock first changes a row. It is only exact if the view has a lag.
+        newest_change_ms: the broker time through which an epoch would include all its changes.
+        awaited_ms: the time of a change for which its last epoch was too early, or 0.
+        newest_scanned_epoch: the newest epoch of the views that it reads. Its own next epoch must be later.
+        scanned_entries: how many messages of these views wait for that epoch.
+        last_barrier: the last barrier that this partition of a table has read in this process.
+        newest_epoch: the latest epoch of which it knows.
+        finished_epoch: the last epoch that it has finished or given up.
+        left_out_epoch: the last epoch that it cannot finish.
+        published_before: while it is dirty, everything that follows from the records before this offset is published.
+        refreshes: a count that grows while it works on an epoch.
     """
 
     view: PlannedView
@@ -63,7 +70,7 @@ class ViewProgress:
         return is_finished and time_of(self.finished_epoch) in times
 
     def find_position(self, next_offset: int) -> ViewPosition:
-        """Return what it has published, of the records before an offset."""
+        """Return what it has published, given that it has read the records before an offset."""
         # Without a repartition, no later step makes up for an epoch that was given up.
         is_given_up = SHUFFLE not in self.view.topics and self.finished_epoch <= self.left_out_epoch
         # Even an empty partition can have rows to publish.

@@ -102,7 +102,7 @@ class Refresh:
         ended_epoch: the number of that epoch, if all partitions share it; otherwise 0.
         ends_purge: whether that epoch has had an erasure.
         remaining_rows: for each erasure, the rows of the view that have survived it; see `dataflow.erasures`.
-        horizons: for each table, the time before which its events have expired, as of that epoch or of the barriers that it sends.
+        horizons: for each table, the time before which its events have expired, as of that epoch or of its own barriers.
         next_generation: if its record is the mark of a switchover, the generation of the view that takes over.
     """
 
@@ -198,7 +198,7 @@ class ViewRunner:
         published_before: while it is dirty, everything that follows from the records before this offset is published.
         dirty_since_ms: the broker time from which on it has been dirty, or None.
         refreshes: how many refreshes it has had in this process.
-        has_sorted: whether it has sorted a backlog in the open epoch. Many of its files are then only needed until the end of that.
+        has_sorted: whether it has sorted a backlog in the open epoch. Many of its files then end with that epoch.
     """
 
     input_class: type[EpochInput] = EpochInput
@@ -381,8 +381,8 @@ class ViewRunner:
     def read_published(self, running: Mapping[str, "ViewRunner"], table: StoredTable | None) -> Iterator[pa.Table]:
         """Yield the rows that it has published in this partition. Its plan must satisfy `can_read_output`.
 
-        The nodes can only list their rows when they have no work left. So a copy of the runner finishes that work, and the changes
-        that this would publish are subtracted from the rows of the copy.
+        The nodes can only list their rows when they have no work left. So a copy of the runner finishes that work, and what
+        this would publish is subtracted from the rows of the copy.
         """
 
         def read_scanned(number: int) -> Iterator[pa.Table]:
@@ -461,7 +461,7 @@ class ViewRunner:
     def process_shuffled(
         self, flow: Flow, pieces: Sequence[Piece], scanned: Mapping[str, RunnerOutput]
     ) -> RunnerOutput:
-        """Like `process_updates`, for a batch of a shuffle topic. ``pieces`` are the parts of it that are for this runner."""
+        """Like `process_updates`, for a batch of a shuffle topic. ``pieces`` are the parts for this runner."""
         causes = list_refreshes(flow, self.schedule, None if self.counts_all_records else pieces)
         messages = self._receiver.receive(pieces)
         outcome = RunnerOutput(shuffled_rows=[piece.row for piece in pieces], new_rows=list(messages))

@@ -1,6 +1,7 @@
-"""Decides when a worker writes barriers. Only the records have an effect, so this may use clocks, and is in no checkpoint.
+"""Decides when a worker writes barriers: the marks that end an epoch in all partitions of a view's tables.
 
 A view gets its next barrier when the worker's partitions have finished the last. So under load, epochs grow instead of queueing.
+Only the records in the log have an effect on the view. So this decision may use clocks, and none of it is in a checkpoint.
 """
 
 import logging
@@ -31,7 +32,7 @@ SET_BACK_PAUSE_SECONDS = 3_600.0
 
 
 class _Run(NamedTuple):
-    """Has epochs of its own. While a view is changed, two generations run. A resize leaves unfinished barriers behind."""
+    """Identifies one sequence of epochs. A view has two while it is rebuilt, and begins a new one after a resize."""
 
     view: str
     generation: int
@@ -45,16 +46,24 @@ class _Run(NamedTuple):
 
 @dataclass(slots=True)
 class _Pace:
-    """The newest epoch of a view, and the monotonic times at which the worker has seen its start and its end."""
+    """What a worker knows about the newest epoch of a view. All times are monotonic.
+
+    Attributes:
+        started_at: when the worker has first seen that epoch.
+        finished_at: when its own partitions have finished it; None until then.
+        retry_seconds: after how long without progress the epoch counts as lost, and gets a successor.
+        refreshes: the sum of `ViewProgress.refreshes` at the last look.
+        advanced_at: when that has last grown, or a partition has last had a backlog.
+        involved_at: when the view was last seen to be anything but a bystander.
+        set_back_at: when this worker has last set back the view's clock.
+    """
 
     epoch: int = 0
     started_at: float = -math.inf
     finished_at: float | None = -math.inf
     retry_seconds: float = FIRST_RETRY_SECONDS
-    # An epoch is not lost while its partitions keep refreshing, or have a backlog.
     refreshes: int = 0
     advanced_at: float = -math.inf
-    # When the view was last seen to be more or less than a bystander.
     involved_at: float = -math.inf
     set_back_at: float = -math.inf
 
@@ -80,16 +89,16 @@ class _Pace:
 
 
 def _add_generations(generations: defaultdict[str, dict[str, int]], progress: ViewProgress) -> None:
-    """Add what the barriers of a view say, by topic."""
+    """Add the generations that the barriers of a view name, by the topic of each table and the name of each part."""
     for part in progress.view.parts:
         for topic in part.table_topics.values():
-            # A former version may need its own generation, and a new one accepts any.
+            # During a rebuild, the replaced version may need its own generation, while the new one accepts any.
             generation = progress.generations[part.name]
             generations[topic][part.name] = min(generation, generations[topic].get(part.name, generation))
 
 
 class EpochPacer:
-    """The barriers of one worker. ``plans`` and ``partitions`` are by topic."""
+    """Chooses the barriers of one worker. ``plans`` and the numbers of ``partitions`` are by topic."""
 
     def __init__(self, plans: Mapping[str, TopicPlan], partitions: Mapping[str, int]) -> None:
         self._plans = plans
@@ -142,6 +151,7 @@ class EpochPacer:
     def _start_epoch(
         self, due: Mapping[_Run, Sequence[ViewProgress]], now: float, earliest_ms: int, wall_ms: float
     ) -> list[EncodedRecords]:
+        """Begin one epoch for all due views, and return its barriers."""
         if not due:
             return []
         epoch = self._choose_epoch(due, now, earliest_ms, wall_ms)
@@ -153,6 +163,7 @@ class EpochPacer:
     def _choose_epoch(
         self, due: Mapping[_Run, Sequence[ViewProgress]], now: float, earliest_ms: int, wall_ms: float
     ) -> int:
+        """Return the number of the next epoch. It begins a new era if the clock of a view must be set back."""
         partitions = [progress for own in due.values() for progress in own]
         last_epochs = {self._paces[view].epoch for view in due}
         last_epochs |= {progress.newest_scanned_epoch for progress in partitions}
@@ -199,6 +210,7 @@ class EpochPacer:
     def _is_due(
         self, pace: _Pace, own: Sequence[ViewProgress], request: Flush, earliest_ms: int, wall_ms: float
     ) -> bool:
+        """Update the pace of a view from its progress in this worker's partitions, and return whether it needs a barrier."""
         now = request.now
         pace.follow(own, now)
         if (refreshes := sum(progress.refreshes for progress in own)) != pace.refreshes:

@@ -139,8 +139,8 @@ class Stopwatch:
 
     def _start_lap(self, view: str) -> _Lap:
         lap = self._read_clocks(view)
-        if (former := self._lap) is not None:  # a function in a statement may load a kernel
-            lap.interrupt = former.interrupt
+        if (previous := self._lap) is not None:  # a function in a statement may load a kernel
+            lap.interrupt = previous.interrupt
         self._laps[threading.get_ident()] = lap
         count_waits_in(lap.waits if self._clients.measures_costs else None)
         return lap

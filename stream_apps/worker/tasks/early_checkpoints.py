@@ -21,13 +21,13 @@ class EarlyCheckpoints:
         self._deadline = -math.inf
         self._poll = context.tasks.add_trigger("early-checkpoints", POLL_SECONDS, self._write_if_idle, NO_CHECKPOINT)
 
-    def follow_revision(self, former: DeploymentRecord) -> None:
+    def follow_revision(self, previous: DeploymentRecord) -> None:
         """Begin or end the watch, after the worker has reloaded its stages."""
         factory = self._context.factory
         rebuilds = _list_running_rebuilds(factory.deployment)
         alert_names = {view.name for plan in factory.plans.values() for view in plan.views if view.declared.alert}
         # The hand-over of alerts follows the last revision, and is awaited too.
-        is_awaited = rebuilds - _list_running_rebuilds(former) or any(name in alert_names for name, _ in rebuilds)
+        is_awaited = rebuilds - _list_running_rebuilds(previous) or any(name in alert_names for name, _ in rebuilds)
         self._deadline = self._context.clients.clock() + SHORT_REBUILD_SECONDS if is_awaited else -math.inf
         self._poll.fire()
 
