@@ -1,7 +1,9 @@
 """Counts the dead letters that are neither redriven nor discarded. It is quick enough for ``fluvial status``."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -12,7 +14,8 @@ from fluvial.base.transport.admin import KafkaAdmin, partitions_of
 from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.offsets import PartitionId
 from fluvial.base.transport.reading import open_log_reader, read_batches
-from fluvial.deployment.dead_letters.letters import REPORT_ERRORS, SUFFIX
+from fluvial.base.transport.registry import Registry
+from fluvial.deployment.dead_letters.letters import REPORT_ERRORS, SUFFIX, DeadLetterLog
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.graph import DEAD_LETTER
@@ -22,12 +25,24 @@ MAX_LETTERS = 500_000
 _NUMBERS = ("partition", "offset", "timestamp")
 _TEXTS = ("topic", "error_type", "error_message")
 # The columns of a summary. ``_RESOLUTION`` is the hash of a `resolution_key`, and ``_IDENTITY`` that of what repetitions have in
-# common. A resolution has ``_IS_OPEN`` in its place.
-_OFFSET, _RESOLUTION, _IDENTITY = range(3)
+# common. A resolution has ``_IS_OPEN`` in its place. ``_ERROR`` is the hash of a letter's type of error.
+_OFFSET, _RESOLUTION, _IDENTITY, _ERROR = range(4)
 _IS_OPEN = _IDENTITY
 # How `resolution_value` begins for a letter that is open again. Parsing each value would take too long.
 _OPEN_PREFIX = b'{"state": "open"'
-_NO_RECORDS = np.zeros((0, 3), np.int64)
+_NO_RECORDS = np.zeros((0, 4), np.int64)
+# Each costs a read of its example.
+MAX_REASONS = 20
+
+
+@dataclass(frozen=True, slots=True)
+class OpenLetters:
+    """The open dead letters of a topic that have one type of error. ``example`` is the cause of one, and can quote its values."""
+
+    topic: str
+    error_type: str
+    count: int
+    example: str
 
 
 class OpenLetterCounter:
@@ -39,6 +54,7 @@ class OpenLetterCounter:
         self._topic_ids: dict[str, str] = {}
         self._summaries: dict[PartitionId, I64] = {}
         self._next_offsets: dict[PartitionId, int] = {}
+        self._open_letters: dict[PartitionId, I64] = {}
 
     def count(self, queues: Collection[str], schemas: SchemaSource) -> dict[str, int]:
         """Return the numbers of some dead-letter topics that have any, by their names without the suffix.
@@ -46,6 +62,7 @@ class OpenLetterCounter:
         Raises:
             FluvialError: Kafka or the registry does not answer.
         """
+        self._open_letters = {}
         admin = KafkaAdmin.connect(self._kafka)
         places = partitions_of(admin.find_partition_counts({*queues, self._resolutions_topic}))
         firsts = admin.first_offsets(places)
@@ -56,7 +73,7 @@ class OpenLetterCounter:
         filled_queues = sorted(topics - {self._resolutions_topic})
         if not filled_queues:
             return {}
-        self._forget_former_topics(admin.topic_ids(topics))
+        self._forget_replaced_topics(admin.topic_ids(topics))
         if any(self._next_offsets.get(place, 0) < end for place, (_, end) in ranges.items()):
             asyncio.run(self._read_new_records(list(ranges), _create_letter_summarizer(schemas)))
         erased = read_erased(self._kafka, filled_queues)
@@ -64,17 +81,41 @@ class OpenLetterCounter:
             offsets = summary[:, _OFFSET]
             is_present = (offsets >= firsts.get(place, 0)) & ~np.isin(offsets, erased.get(place, ()))
             self._summaries[place] = summary[is_present]
-        newest_first = self._collect(self._resolutions_topic)[::-1]
+        newest_first = _collect(self._summaries, self._resolutions_topic)[::-1]
         hashes, rows = np.unique(newest_first[:, _RESOLUTION], return_index=True)
         resolutions = hashes[newest_first[rows, _IS_OPEN] == 0]
-        counts = {}
-        for queue in filled_queues:
-            letters = self._collect(queue)
-            if open_count := len(np.unique(letters[~np.isin(letters[:, _RESOLUTION], resolutions), _IDENTITY])):
-                counts[queue.removesuffix(SUFFIX)] = open_count
-        return counts
+        self._open_letters = {
+            place: letters[~np.isin(letters[:, _RESOLUTION], resolutions)]
+            for place, letters in self._summaries.items()
+            if place[0] in filled_queues
+        }
+        counts = {queue: len(np.unique(_collect(self._open_letters, queue)[:, _IDENTITY])) for queue in filled_queues}
+        return {queue.removesuffix(SUFFIX): count for queue, count in counts.items() if count}
 
-    def _forget_former_topics(self, topic_ids: Mapping[str, str]) -> None:
+    def list_reasons(self, registry: Registry) -> tuple[OpenLetters, ...]:
+        """Return the most frequent errors among the letters of the last `count`.
+
+        Raises:
+            FluvialError: Kafka or the registry does not answer.
+        """
+        examples = {}
+        for (queue, partition), letters in self._open_letters.items():
+            errors, rows = np.unique(letters[:, _ERROR], return_index=True)
+            examples |= {
+                (queue, error): (partition, int(letters[row, _OFFSET])) for error, row in zip(errors, rows, strict=True)
+            }
+        counts = Counter[tuple[str, int]]()
+        for queue, error in examples:
+            letters = _collect(self._open_letters, queue)
+            counts[queue, error] = len(np.unique(letters[letters[:, _ERROR] == error, _IDENTITY]))
+        log = DeadLetterLog(self._kafka, registry)
+        return tuple(
+            OpenLetters(queue.removesuffix(SUFFIX), letter.error_type, count, letter.cause)
+            for (queue, error), count in counts.most_common(MAX_REASONS)
+            if (letter := log.read_letter(queue, *examples[queue, error]))
+        )
+
+    def _forget_replaced_topics(self, topic_ids: Mapping[str, str]) -> None:
         for place in list(self._next_offsets):
             if topic_ids.get(place[0]) != self._topic_ids.get(place[0]):
                 del self._next_offsets[place], self._summaries[place]
@@ -92,14 +133,15 @@ class OpenLetterCounter:
                 self._summaries[place] = np.concatenate([self._summaries.get(place, _NO_RECORDS), *parts])
                 self._next_offsets[place] = end
 
-    def _collect(self, topic: str) -> I64:
-        return np.concatenate([_NO_RECORDS, *(one for place, one in self._summaries.items() if place[0] == topic)])
+
+def _collect(summaries: Mapping[PartitionId, I64], topic: str) -> I64:
+    return np.concatenate([_NO_RECORDS, *(one for place, one in summaries.items() if place[0] == topic)])
 
 
 def _summarize_resolutions(records: RecordColumns) -> I64:
     hashes = np.fromiter(map(hash, records.key.tolist()), np.int64, len(records))
     is_open = np.array([(value or b"").startswith(_OPEN_PREFIX) for value in records.value.tolist()], np.int64)
-    return np.column_stack([records.offset, hashes, is_open])[records.value.length > 0]
+    return np.column_stack([records.offset, hashes, is_open, np.zeros_like(hashes)])[records.value.length > 0]
 
 
 def _create_letter_summarizer(schemas: SchemaSource) -> Callable[[RecordColumns], I64]:
@@ -119,6 +161,6 @@ def _create_letter_summarizer(schemas: SchemaSource) -> Callable[[RecordColumns]
             hash((resolution, message)) if error in report_errors else resolution
             for resolution, error, message in zip(resolutions, errors, messages, strict=True)
         ]
-        return np.array([records.offset[rows], resolutions, identities], np.int64).T
+        return np.array([records.offset[rows], resolutions, identities, list(map(hash, errors))], np.int64).T
 
     return summarize

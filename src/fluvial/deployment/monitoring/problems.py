@@ -31,7 +31,10 @@ def assess(status: DeploymentStatus) -> DeploymentStatus:
 
 
 def hide_record_errors(status: DeploymentStatus) -> DeploymentStatus:
-    """Return a status for readers who may not see events. The error that pauses a table or a view can quote their values."""
+    """Return a status for readers who may not see events. The errors of dead letters and of pauses can quote their values."""
+    if reasons := status.inspection.dead_letter_reasons:
+        hidden = tuple(replace(reason, example=_HIDDEN_ERROR) for reason in reasons)
+        status = replace(status, inspection=replace(status.inspection, dead_letter_reasons=hidden))
     if not status.paused_inputs and not status.paused_views:
         return status
     inputs = tuple(replace(paused, problem=_HIDDEN_ERROR) for paused in status.paused_inputs)

@@ -14,11 +14,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.ipc
 
+from fluvial.base.formats.quoting import part_text
 from fluvial.base.output.json_values import instants, is_number, json_cells, json_rows
 from fluvial.base.output.tabular import escape_formulas, escape_names, print_unusual
 from fluvial.serving.api.problems import ApiError
 
 Format = Literal["json", "columns", "ndjson", "csv", "spreadsheet", "arrow"]
+Values = Literal["native", "text"]
 MEDIA_TYPES: Mapping[Format, str] = {
     "json": "application/json",
     "columns": "application/vnd.fluvial.columns+json",
@@ -106,6 +108,23 @@ def _parse_accept(header: str) -> Sequence[tuple[str, float]]:
         if kind:
             found.append((kind, quality if 0 <= quality <= 1 else 0.0))
     return found
+
+
+def print_values(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Return rows whose numbers and bytes are texts. Parsers of JSON lose digits, and JSON lacks NaN and infinities."""
+    return pa.record_batch(list(map(_print_column, batch.columns)), batch.schema.names)
+
+
+def _print_column(column: pa.Array) -> pa.Array:
+    kind = column.type
+    if pa.types.is_decimal(kind):  # Arrow would print small ones with an exponent
+        return pa.array([None if value is None else f"{value:f}" for value in column.to_pylist()], pa.string())
+    if pa.types.is_binary(kind):
+        return pa.array([None if value is None else part_text(value) for value in column.to_pylist()], pa.string())
+    item = kind.value_type if pa.types.is_list(kind) else kind
+    if not pa.types.is_integer(item) and not pa.types.is_floating(item):
+        return column
+    return column.cast(pa.list_(pa.string()) if pa.types.is_list(kind) else pa.string())
 
 
 def json_columns(column: pa.Array, edges: Sequence[int]) -> list[str]:

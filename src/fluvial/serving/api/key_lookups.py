@@ -54,7 +54,7 @@ def _encode(api: Api, planned: PlannedQuery, rows: LookupRows, form: Format) -> 
     if form in STREAMS:
         return b"".join(encode_stream(map(planned.rows_of, rows.to_pages()), planned.schema, form))
     cursor = make_cursor(planned, rows.following, api.cursors) if rows.following else None
-    if form == "json" and planned.zone is None:
+    if form == "json" and planned.is_plain:
         shown = LookupRows(rows.columns[: len(planned.columns)])
         return wrap_rows(planned, encode_objects(shown), cursor).encode()
     return encode_pages(planned, rows.to_pages(), form, cursor).encode()

@@ -24,7 +24,7 @@ from fluvial.base.query import QueryError, TimeRange, iso, parse_key
 from fluvial.base.query.fill import Method
 from fluvial.base.query.zones import load_zone
 from fluvial.errors import FluvialError
-from fluvial.serving.api.formats import Format
+from fluvial.serving.api.formats import Format, Values
 from fluvial.serving.api.problems import ApiError
 
 # The values of clustering columns may be long; servers accept URLs of this length.
@@ -114,6 +114,9 @@ WAIT = Field(
     le=300,
     description="first wait, for at most so many seconds, until views and external tables have all that is acknowledged now",
 )
+VALUES = Field(
+    "native", description="text writes numbers and bytes as SQL prints them, with all digits, `nan` and `inf`"
+)
 _CURSOR = Field(None, max_length=16_384, description="`next` of the previous response")
 _CONSISTENCY = Field(None, description="Cassandra's consistency level; default: the server's setting")
 
@@ -160,6 +163,7 @@ class RowsParameters(Parameters):
     limit: int | None = Field(None, ge=1, le=2**31 - 1, description="maximum number of rows")
     cursor: str | None = _CURSOR
     zone: str | None = ZONE
+    values: Values = VALUES
     fill: Method | None = Field(
         None, description="add a row for every window without one, and the column `filled`, which marks these"
     )
@@ -188,6 +192,12 @@ class SeriesParameters(Parameters):
 
     table: str = _TABLE
     prefix: str = Field("", max_length=MAX_KEY_LENGTH, description="beginning of the keys, written as in `key`")
+    contains: str = Field(
+        "",
+        max_length=MAX_KEY_LENGTH,
+        description="texts, comma separated, that the keys contain in upper or lower case. A response examines at most "
+        "50,000 keys, so it can have `next` but no series",
+    )
     limit: int = Field(1_000, ge=1, le=10_000, description="maximum number of series")
     cursor: str | None = _CURSOR
     consistency: Consistency | None = _CONSISTENCY
@@ -258,6 +268,7 @@ class RowsRequest:
     max_age: str | None = None
     step: str | None = None
     local_bounds: tuple[str, str] | None = None
+    values: Values = "native"
 
     def span_in(self, zone: str | None) -> TimeRange | None:
         """Return its time range, for a view that has a zone or none.
@@ -310,6 +321,7 @@ def rows_request(parameters: RowsParameters, *, streams: bool, limits: Limits) -
         parameters.max_age,
         parameters.step,
         local_bounds,
+        parameters.values,
     )
 
 

@@ -41,7 +41,7 @@ from fluvial.base.query.zones import load_zone
 from fluvial.errors import FluvialError
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.capacity import ThreadShare
-from fluvial.serving.api.formats import MEDIA_TYPES, Format, Numbers, join_texts, json_columns, print_numbers
+from fluvial.serving.api.formats import MEDIA_TYPES, Format, Values, join_texts, json_columns, print_values
 from fluvial.serving.api.live_rows import name_cells
 from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
 from fluvial.serving.api.problems import ApiError
@@ -71,7 +71,7 @@ class PlannedQuery:
     consistency: str | None
     fill: Fill | None = None
     zone: str | None = None
-    numbers: Numbers = "native"
+    values: Values = "native"
 
     @property
     def schema(self) -> pa.Schema:
@@ -85,14 +85,14 @@ class PlannedQuery:
     @property
     def is_plain(self) -> bool:
         """Whether the response has the values as they are read."""
-        return self.zone is None and self.numbers == "native"
+        return self.zone is None and self.values == "native"
 
     def rows_of(self, page: Page) -> pa.RecordBatch:
         """Return the rows of a page as the response has them."""
         return self._convert(page.batch.select(list(self.columns)))
 
     def _convert(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        return in_zone(print_numbers(batch) if self.numbers == "text" else batch, self.zone)
+        return in_zone(print_values(batch) if self.values == "text" else batch, self.zone)
 
     def key_texts(self, number: int) -> tuple[str, ...]:
         """The parts of a key, as text."""
@@ -161,7 +161,7 @@ def plan_on_table(
     for key in query.keys:
         access.check_series(key)
     return PlannedQuery(
-        table, query, columns, request.canonical, request.consistency, fill, request.zone, request.numbers
+        table, query, columns, request.canonical, request.consistency, fill, request.zone, request.values
     )
 
 
@@ -444,7 +444,7 @@ def _columns(planned: PlannedQuery, found: list[Page], cursor: str | None) -> st
     texts: dict[int, list[list[str]]] = {number: [[] for _ in shown] for number in range(first, end)}
     for page in found:
         edges = [0, *(end for _, end in page.runs)]
-        batch = print_numbers(page.batch) if planned.numbers == "text" else page.batch
+        batch = print_values(page.batch) if planned.values == "text" else page.batch
         columns = [json_columns(batch.column(name), edges) for name in shown]
         for (number, _), *values in zip(page.runs, *columns, strict=True):
             for held, text in zip(texts[number], values, strict=True):

@@ -56,6 +56,8 @@ from fluvial.serving.api.queries import (
 )
 
 tables_router = APIRouter(responses=PROBLEMS)
+# A search ends its response after so many keys, so that it holds a thread only briefly.
+SEARCHED_KEYS = 50_000
 
 
 @tables_router.get("/v1/tables", response_model=TablesAnswer, summary="Cassandra tables")
@@ -74,7 +76,7 @@ async def series(
     parameters: Annotated[SeriesParameters, Query()], request: Request, api: CurrentApi, access: Caller
 ) -> Response:
     """The keys that have rows in a view, with their first and last hour, ordered by text unless it has no time."""
-    canonical = json.dumps(["series", parameters.table, parameters.prefix])
+    canonical = json.dumps(["series", parameters.table, parameters.prefix, *filter(None, [parameters.contains])])
     after = api.cursors.read(canonical, parameters.cursor) if parameters.cursor is not None else None
 
     def answer() -> str:
@@ -83,23 +85,37 @@ async def series(
         if prefix is None:
             return '{"series":[],"next":null}'
         try:
-            found = api.reader.series(table.name, prefix, after, parameters.limit + 1, parameters.consistency)
-            listed = found.slice(0, parameters.limit)
+            listed, last = _list_series(api, parameters, prefix, after)
             shown = api.reader.name_series(table, listed, parameters.consistency).combine_chunks()
         except QueryError as e:
             raise queries.unavailable(e, f"the series of {table.name}", parameters.consistency) from e
         keys = shown.column("key").to_pylist()
-        more = found.num_rows > parameters.limit
         columns = (_texts(shown, "first_seen"), _texts(shown, "last_seen"))
         rows = (
             f'{{"key":{dumps(key)},"first_seen":{first},"last_seen":{last}}}'
             for key, first, last in zip(keys, *columns, strict=True)
         )
-        cursor = api.cursors.make(canonical, key_text(listed["key"][-1].as_py())) if more else None
+        cursor = None if last is None else api.cursors.make(canonical, key_text(last))
         return f'{{"series":[{",".join(rows)}],"next":{dumps(cursor)}}}'
 
     content = await api.run_query(request, access, answer, is_scan=True)
     return Response(content, media_type="application/json", headers=REVALIDATED)
+
+
+def _list_series(
+    api: Api, parameters: SeriesParameters, prefix: str, after: str | None
+) -> tuple[pa.Table, list[str] | None]:
+    """Return the series of a response, and the key after which the next response continues, if there is one. Blocking."""
+    terms = [term for text in parameters.contains.lower().split(",") if (term := text.strip())]
+    count = SEARCHED_KEYS if terms else parameters.limit
+    read = api.reader.series(parameters.table, prefix, after, count + 1, parameters.consistency)
+    matches = examined = read.slice(0, count)
+    if terms:
+        names = (" ".join(key).lower() for key in examined["key"].to_pylist())
+        matches = examined.filter(pa.array([all(term in name for term in terms) for name in names], pa.bool_()))
+    if len(matches) > parameters.limit:
+        return matches.slice(0, parameters.limit), matches["key"][parameters.limit - 1].as_py()
+    return matches, examined["key"][-1].as_py() if len(read) > count else None
 
 
 def _texts(table: Any, name: str) -> list[str]:

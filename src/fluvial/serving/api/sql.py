@@ -20,11 +20,11 @@ from fluvial.serving.api import formats
 from fluvial.serving.api.access import KeyCheck
 from fluvial.serving.api.capacity import run_while_connected
 from fluvial.serving.api.context import Api, Caller, CurrentApi
-from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format
+from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format, Values
 from fluvial.serving.api.lookup_json import encode_arrays
 from fluvial.serving.api.model_route import ModelRoute
 from fluvial.serving.api.openapi import PROBLEMS
-from fluvial.serving.api.parameters import WAIT, ZONE, NoParameters, Parameters
+from fluvial.serving.api.parameters import VALUES, WAIT, ZONE, NoParameters, Parameters
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import (
     GZIP_LEVEL,
@@ -36,9 +36,10 @@ from fluvial.serving.api.queries import (
 )
 from fluvial.serving.api.result_budget import PART_BYTES, SMALL_BYTES, split_result
 from fluvial.serving.sql import Options
+from fluvial.serving.sql.sandbox import Types
 from fluvial.serving.sql.statements import MAX_LENGTH
 
-ColumnType = Literal["timestamp", "date", "integer", "number", "boolean", "text", "list"]
+ColumnType = Literal["timestamp", "date", "integer", "number", "decimal", "boolean", "text", "list"]
 
 MAX_BODY_BYTES = 1 << 20
 # A larger result is encoded in a thread.
@@ -53,6 +54,7 @@ class SqlBody(Parameters):
 
     sql: str = Field(max_length=MAX_LENGTH, description="one SELECT in DuckDB's dialect", examples=["SHOW TABLES"])
     zone: str | None = ZONE
+    values: Values = VALUES
     limit: int | None = Field(None, ge=1, le=2**31 - 1, description="maximum number of rows")
     max_read: int | None = Field(
         None, ge=1, le=2**53, description="the statement may read so many rows; default: the server's setting"
@@ -67,7 +69,8 @@ class SqlColumn(BaseModel):
     """A column of a result. Values of other types are text."""
 
     name: str
-    type: ColumnType
+    type: ColumnType = Field(description="only if `values` is text, `decimal` differs from `number`")
+    item: ColumnType | None = Field(None, description="the type of a list's items, if `values` is text")
 
 
 class SqlAnswer(BaseModel):
@@ -110,7 +113,7 @@ async def sql(
     limit = _limit(body, form, api)
     if api.sql is None:
         raise ApiError("unavailable", "this API has no SQL", hint="use /v1/query")
-    types: Literal["exact", "plain"] = "exact" if form == "arrow" else "plain"
+    types: Types = "exact" if form == "arrow" else "decimals" if body.values == "text" else "plain"
     warnings: list[str] = []
     options = Options(
         body.zone,
@@ -136,7 +139,7 @@ async def sql(
     if (found := await api.sql.look_up(body.sql, options, max_rows, api.capacity.lookups.slot(key_name))) is not None:
         check_key()
         api.counts.rows.labels("sql").inc(min(len(found), limit or len(found)))
-        content = _encode_lookup(found, form, limit)
+        content = _encode_lookup(found, form, limit, body.values)
         content, is_packed = compress_if_large(content, is_accepted=is_packed)
         if is_packed:
             headers["Content-Encoding"] = "gzip"
@@ -151,7 +154,7 @@ async def sql(
             headers[WARNING_HEADER] = "; ".join(warnings).encode("unicode_escape").decode()[:MAX_WARNING_LENGTH]
         api.counts.rows.labels("sql").inc(len(rows[:limit]))
         if form == "json":
-            arguments = (rows[:limit], len(rows[:limit]) < len(rows), zone, warnings)
+            arguments = (rows[:limit], len(rows[:limit]) < len(rows), zone, warnings, body.values)
             is_small = rows.num_rows * rows.num_columns <= SMALL_CELLS
             content = _json(*arguments) if is_small else await lane.run(key_name, _json, *arguments)
             if is_packed and len(content) >= MIN_GZIP_BYTES:
@@ -165,7 +168,7 @@ async def sql(
             headers["Content-Length"] = str(len(content))
             chunks = _split_bytes(content)
         else:
-            chunks = formats.encode_stream(iter(split_result(rows)), rows.schema, form)
+            chunks = _encode_stream(iter(split_result(rows)), rows.schema, form, body.values)
             if is_packed:
                 chunks = gzip_chunks(chunks)
                 headers["Content-Encoding"] = "gzip"
@@ -213,29 +216,52 @@ def _limit(body: SqlBody, form: Format, api: Api) -> int | None:
     return body.limit or api.limits.default_rows
 
 
-def _encode_lookup(rows: LookupRows, form: Format, limit: int | None) -> bytes:
+def _encode_stream(
+    batches: Iterator[pa.RecordBatch], schema: pa.Schema, form: Format, values: Values
+) -> Iterator[bytes]:
+    if values == "text":
+        batches = map(formats.print_values, batches)
+        schema = formats.print_values(
+            pa.record_batch([pa.array([], kind) for kind in schema.types], schema.names)
+        ).schema
+    return formats.encode_stream(batches, schema, form)
+
+
+def _encode_lookup(rows: LookupRows, form: Format, limit: int | None, values: Values) -> bytes:
     if form != "json":
         batch = rows.to_batch()
-        return b"".join(formats.encode_stream(iter([batch] if len(batch) else []), batch.schema, form))
+        return b"".join(_encode_stream(iter([batch] if len(batch) else []), batch.schema, form, values))
     shown = LookupRows([column._replace(values=column.values[:limit]) for column in rows.columns])
-    types = [(column.name, column.type) for column in rows.columns]
-    return _wrap_arrays(types, encode_arrays(shown), len(shown) < len(rows), rows.zone, [])
+    if values == "text":
+        return _json(pa.table(shown.to_batch()), len(shown) < len(rows), rows.zone, [], values)
+    columns = [_describe_column(column.name, column.type, values) for column in rows.columns]
+    return _wrap_arrays(columns, encode_arrays(shown), len(shown) < len(rows), rows.zone, [])
 
 
-def _json(rows: pa.Table, is_truncated: bool, zone: str, warnings: list[str]) -> bytes:
+def _json(rows: pa.Table, is_truncated: bool, zone: str, warnings: list[str], values: Values) -> bytes:
+    batches = map(formats.print_values, rows.to_batches()) if values == "text" else rows.to_batches()
     texts = (
         formats.join_texts(pc.binary_join_element_wise(*map(json_cells, batch.columns), ","), "],[")
-        for batch in rows.to_batches()
+        for batch in batches
         if len(batch)
     )
     arrays = ",".join(f"[{text}]" for text in texts)
-    return _wrap_arrays([(field.name, field.type) for field in rows.schema], arrays, is_truncated, zone, warnings)
+    columns = [_describe_column(field.name, field.type, values) for field in rows.schema]
+    return _wrap_arrays(columns, arrays, is_truncated, zone, warnings)
+
+
+def _describe_column(name: str, kind: pa.DataType, values: Values) -> dict[str, str]:
+    column = {"name": name, "type": _column_type(kind)}
+    if values == "text" and pa.types.is_decimal(kind):
+        column["type"] = "decimal"
+    if values == "text" and pa.types.is_list(kind):
+        column["item"] = _column_type(kind.value_type)
+    return column
 
 
 def _wrap_arrays(
-    types: list[tuple[str, pa.DataType]], arrays: str, is_truncated: bool, zone: str, warnings: list[str]
+    columns: list[dict[str, str]], arrays: str, is_truncated: bool, zone: str, warnings: list[str]
 ) -> bytes:
-    columns = [{"name": name, "type": _column_type(kind)} for name, kind in types]
     facts = f'"truncated":{dumps(is_truncated)},"zone":{dumps(zone)}'
     if warnings:
         facts += f',"warnings":{dumps(warnings)}'

@@ -235,6 +235,28 @@ async def test_series_are_paged(http: httpx.AsyncClient) -> None:
     assert [s["key"][0] for s in named["series"]] == ["s1", "s2"]
 
 
+@pytest.mark.parametrize("searched_keys", [1, 2, 100])
+async def test_search_finds_any_part_of_a_key(http: httpx.AsyncClient, monkeypatch, searched_keys: int) -> None:
+    async def search(text: str, **cursor: str) -> list[str]:
+        page = (
+            await http.get("/v1/series", params={"table": "sensor_minute", "contains": text, "limit": 1, **cursor})
+        ).json()
+        return [one["key"][0] for one in page["series"]] + (
+            await search(text, cursor=page["next"]) if page["next"] else []
+        )
+
+    monkeypatch.setattr("fluvial.serving.api.routes.SEARCHED_KEYS", searched_keys)
+    assert await search("TEMP") == ["a,b%c", "s1", "s2"]
+    assert await search("rature, S2") == await search("2 temp") == ["s2"]
+    assert await search("A,B%") == ["a,b%c"]
+    assert await search("nothing") == []
+
+
+@pytest.mark.parametrize("form", ["json", "columns", "ndjson", "csv"])
+async def test_numbers_can_be_texts(http: httpx.AsyncClient, form: str) -> None:
+    assert '"0.5"' in (await http.get(ROWS, params=asked(end=1, columns="mean", values="text", format=form))).text
+
+
 async def test_alerts_of_all_rules_are_sorted_newest_first(http: httpx.AsyncClient) -> None:
     bounds = {"from": rfc(0), "to": rfc(5)}
     found = (await http.get("/v1/alerts", params=bounds)).json()["alerts"]

@@ -72,6 +72,18 @@ async def test_other_formats_have_all_rows(post):
     assert (exact["n"].type, exact["n_1"].to_pylist()) == (pa.int64(), [Decimal("1.5")])
 
 
+async def test_values_can_be_texts(post):
+    sql = f"SELECT {2**62 + 1} AS n, 1.50 AS d, ['nan'::DOUBLE, '-inf', NULL] AS l"
+    answer = (await post(sql, values="text")).json()
+    assert answer["rows"] == [[str(2**62 + 1), "1.50", ["nan", "-inf", None]]]
+    assert [(c["type"], c.get("item")) for c in answer["columns"]] == [
+        ("integer", None),
+        ("decimal", None),
+        ("list", "number"),
+    ]
+    assert json.loads((await post(sql, values="text", format="ndjson")).text)["d"] == "1.50"
+
+
 async def test_long_numbers_are_exact_or_refused(post):
     digits = "12345678901234567890.01"
     for form in ("json", "ndjson", "csv", "spreadsheet"):

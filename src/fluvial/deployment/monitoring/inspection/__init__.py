@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from fluvial.base.cassandra import DRIVER_ERRORS
 from fluvial.base.transport.registry import open_registry
-from fluvial.deployment.dead_letters.counting import OpenLetterCounter
+from fluvial.deployment.dead_letters.counting import OpenLetterCounter, OpenLetters
 from fluvial.deployment.monitoring.inspection.durability import (
     check_keyspace_replicas,
     check_topic_replicas,
@@ -71,6 +71,7 @@ class Inspector:
         problems: list[Problem] = []
         missing_parts: list[Problem] = []
         letter_counts: dict[str, int] = {}
+        letter_reasons: list[OpenLetters] = []
 
         def run(results: list[Problem], area: str, check: Callable[[], Iterable[Problem]]) -> bool:
             findings = [] if self._is_closed else _run_check(area, check)
@@ -81,6 +82,7 @@ class Inspector:
             queues = [topic.name for topic in catalog.topics if topic.role == "dead-letter"]
             with open_registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS) as registry:
                 letter_counts.update(self._letters.count(queues, registry))
+                letter_reasons.extend(self._letters.list_reasons(registry) if letter_counts else ())
             return []
 
         run(missing_parts, "topics", lambda: check_topics(settings, catalog))
@@ -102,7 +104,7 @@ class Inspector:
         run(problems, "views", lambda: check_changes(settings, catalog))
         run(problems, "fields", lambda: check_copied_fields(settings, catalog))
         run(problems, "groups", lambda: check_notifier(settings, catalog))
-        return Inspection(tuple(problems), tuple(missing_parts), letter_counts)
+        return Inspection(tuple(problems), tuple(missing_parts), letter_counts, tuple(letter_reasons))
 
     def close(self) -> None:
         """Wait for the running check."""
