@@ -262,7 +262,7 @@ def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
         expect(page.locator(".result tbody tr")).to_have_count(3)
         page.locator("select[name=table]").select_option("rare")
         expect(page.locator(".bars")).to_contain_text("<b>jam")
-        expect(page.locator(".live")).to_have_text("Auto-refresh on")
+        expect(page.locator(".titleline .live")).to_have_text("Live")
         page.locator("nav a", has_text="Status").click()
         expect(page.locator(".node.view")).to_have_count(5)
     assert errors == []

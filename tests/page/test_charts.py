@@ -1,15 +1,14 @@
 """The chart of a view: selection, zoom, URLs, early and live rows, keyboard use, and drawing speed."""
 
-import json
 import re
 from datetime import timedelta
 
 import pytest
-from playwright.sync_api import Page, Route, expect
+from playwright.sync_api import Page, expect
 
 from fluvial import Count, Declaration, Last, Latest, Max, Mean, Pipeline, Topic, Tumbling
 from support.chromium import OpenedPage
-from support.fake_rows import MINUTE, NEWEST, iso
+from support.fake_rows import MINUTE, NEWEST
 from support.page_layout import frame_cpu_ms
 from support.waiting import until
 
@@ -134,14 +133,12 @@ def test_chart_can_be_used_by_keyboard(opened: OpenedPage) -> None:
 
 
 def test_stacked_charts_are_aligned(opened: OpenedPage) -> None:
-    def large(route: Route) -> None:
-        response = route.fetch()
-        found = response.json()
-        for row in found["rows"]:
-            row |= {name: 1e9 + row[name] for name in ("mean", "min", "max") if name in row}
-        route.fulfill(response=response, json=found)
+    def enlarge(_, response):
+        for row in response["rows"]:
+            row |= {name: str(1e9 + float(row[name])) for name in ("mean", "min", "max") if name in row}
+        return response
 
-    opened.page.route("**/v1/query*", large)
+    opened.api.edits["/v1/query"] = enlarge
     page = ready(opened, f"{SENSOR}&key=sensor-0007,humidity")
     lefts = "new Set([...document.querySelectorAll('.u-over')].map((plot) => plot.getBoundingClientRect().left)).size"
     expect(page.locator(".u-over")).to_have_count(3)
@@ -226,9 +223,7 @@ def test_fleet_has_the_latest_rows_of_any_view_and_leads_to_their_history(opened
 
 
 def test_times_are_shown_and_entered_in_the_chosen_zone(opened: OpenedPage) -> None:
-    page = ready(opened, f"{SENSOR}&from=2026-03-01T10:00:00Z&to=2026-03-01T11:00:00Z")
-    page.evaluate("localStorage.setItem('fluvial-zone', 'Asia/Kolkata')")
-    page.reload()
+    page = ready(opened, f"{SENSOR}&from=2026-03-01T10:00:00Z&to=2026-03-01T11:00:00Z&zone=Asia/Kolkata")
     expect(page.get_by_label("to, Asia/Kolkata")).to_have_value("2026-03-01 16:30")
     page.get_by_label("from, Asia/Kolkata").fill("2026-03-01 16:00")
     page.get_by_role("button", name="Show").click()
@@ -250,21 +245,19 @@ def test_a_change_moves_the_range_and_keeps_the_controls(opened: OpenedPage, mon
     page = ready(opened)
     controls = "document.querySelectorAll('.taken a, .taken button, .toolbar select')"
     page.evaluate(f"{controls}.forEach((control) => {{ control.same = true; }})")
+    page.get_by_label("from, UTC").fill("2026-03-01 1")
     monkeypatch.setattr("support.fake_rows.NEWEST", NEWEST + MINUTE)
-    opened.api.live.append(f"id: 0:1\nevent: row\ndata: {json.dumps({'window_start': iso(NEWEST + MINUTE)})}\n\n")
     expect(page.locator(".readout .when")).to_have_text("2026-03-01 13:00")
     expect(page.locator(FACTS)).to_contain_text("360 rows")
     expect(page.get_by_label("to, UTC")).to_have_value("2026-03-01 13:01")
+    expect(page.get_by_label("from, UTC")).to_have_value("2026-03-01 1")
     assert set(page.evaluate(f"[...{controls}].map((control) => control.same)")) == {True}
 
 
-def test_revoked_key_ends_live_rows_and_opens_the_key_dialog(opened: OpenedPage) -> None:
-    page = ready(opened)
-    opened.api.live.append('event: revoked\ndata: {"reason": "the API key screen was revoked"}\n\n')
-    expect(page.locator("dialog")).to_be_visible()
-    expect(page.locator(".live")).to_have_text("Auto-refresh off")
-    expect(page.locator(".live")).to_have_attribute("title", "the API key screen was revoked")
-    assert len([url for url in opened.api.asked if url.startswith("/v1/live")]) == 1
+def test_many_keys_share_a_few_thousand_rows(opened: OpenedPage) -> None:
+    keys = "".join(f"&key=sensor-000{number},humidity" for number in range(3))
+    page = ready(opened, f"{SENSOR}{keys}".replace("6h", "24h"))
+    expect(page.locator(FACTS)).to_have_text("96 rows of 4 chosen keys from sensor_hour (1 h)")
 
 
 def test_exact_range_is_validated(opened: OpenedPage) -> None:
@@ -272,15 +265,13 @@ def test_exact_range_is_validated(opened: OpenedPage) -> None:
     begin, end = page.get_by_label("from, UTC"), page.get_by_label("to, UTC")
     begin.fill("2026-03-01 10:00")
     end.fill("2026-03-01 09:00")
-    # This happens whenever a live row arrives.
-    page.evaluate("""async () => {
-        const { renewBounds } = await import(new URL("range.js", document.querySelector("script[type=module]").src));
-        renewBounds(document, { from: 0, to: 1 });
-    }""")
-    expect(begin).to_have_value("2026-03-01 10:00")
     page.get_by_role("button", name="Show").click()
     assert "from=" not in page.url
     end.fill("2026-03-01 11:00")
+    begin.fill("2026-02-31")
+    page.get_by_role("button", name="Show").click()
+    expect(page.locator(".instant:invalid")).to_have_attribute("name", "from")
+    begin.fill("2026-03-01 10:00")
     page.get_by_role("button", name="Show").click()
     expect(page.locator(FACTS)).to_contain_text("60 rows of 1 chosen key from sensor_minute")
 

@@ -81,19 +81,37 @@ def test_number_formats(opened: OpenedPage) -> None:
     assert evaluate_in(opened, "format", shown) == ["9,999", "123 k", "1.00 M", "−1.23 M", "1.00 G"]
 
 
+def test_doubles_are_only_rounded_if_they_have_many_digits(opened: OpenedPage) -> None:
+    texts = {
+        "52.520008": "52.520008",
+        "0.30000000000000004": "0.3",
+        "-23.333333333333332": "-23.3333",
+        "1e+21": "1e+21",
+    }
+    texts |= {"1234567.123456789": "1234567.12", "3.333333333333333e-7": "3.33333e-7"}
+    expression = f"{list(texts)}.map((text) => m.valueText(text, {{type: 'number'}}))"
+    assert evaluate_in(opened, "values", expression) == list(texts.values())
+
+
+def test_numbers_are_sorted_by_all_of_their_digits(opened: OpenedPage) -> None:
+    ordered = [
+        "-inf",
+        "-9007199254740993",
+        "-9007199254740992",
+        "2.5",
+        "10",
+        "9007199254740992",
+        "9007199254740993",
+        "inf",
+        "nan",
+    ]
+    assert evaluate_in(opened, "values", f"{ordered[::-1]}.sort((a, b) => m.compareValues(a, b, 'number'))") == ordered
+
+
 def test_refresh_updates_elements_after_a_replaced_one(opened: OpenedPage) -> None:
     before, after = ("m.h('i'), m.h('b', {}, '1')", "m.h('u'), m.h('b', {}, '2')")
     expression = f"((e) => (m.refresh(e, {after}), e.textContent + e.childElementCount))(m.h('p', {{}}, {before}))"
     assert evaluate_in(opened, "dom", expression) == "22"
-
-
-def test_incomplete_event_is_kept_for_the_next_chunk(opened: OpenedPage) -> None:
-    text = ": hello\\n\\nid: 0:5\\nevent: row\\ndata: {\\ndata: }\\n\\nevent: ping\\ndata: 1\\n\\ndata: unfin"
-    found = evaluate_in(opened, "live", f"m.parseEvents('{text}')")
-    assert found == {
-        "events": [{"event": "row", "data": "{\n}", "id": "0:5"}, {"event": "ping", "data": "1", "id": None}],
-        "rest": "data: unfin",
-    }
 
 
 def test_zones_follow_daylight_saving_time(opened: OpenedPage) -> None:
@@ -128,7 +146,7 @@ def test_resolutions_without_rows_of_the_range_or_with_too_many_are_skipped(open
     expression = """(() => {
       const day = 864e5, now = 1e4 * day;
       const tables = [{step_ms: day / 24, retention_ms: 90 * day}, {step_ms: day}, {step_ms: 28 * day}];
-      const choose = ([i, from, to]) => m.chooseResolution(tables[i], tables, {from: now - from * day, to: now - to * day}, now);
+      const choose = ([i, from, to]) => m.chooseResolution(tables[i], tables, {from: now - from * day, to: now - to * day}, 2000, now);
       return [[0, 7, 0], [0, 365, 0], [0, 3650, 0], [0, 107, 100], [1, 30, 0], [1, 2, 0]].map((c) => tables.indexOf(choose(c)));
     })()"""
     assert evaluate_in(opened, "resolution", expression) == [0, 1, 2, 1, 1, 0]

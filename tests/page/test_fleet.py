@@ -4,7 +4,7 @@ import csv
 import re
 
 import pytest
-from playwright.sync_api import Page, Route, expect
+from playwright.sync_api import Page, expect
 
 from support.chromium import OpenedPage
 from support.fake_rows import MARKUP, NEWEST
@@ -24,8 +24,8 @@ def test_devices_are_sorted_searched_and_linked_without_reading_them_again(opene
     expect(first.locator(".spark path")).to_have_attribute("d", re.compile("L"))
     page.get_by_role("link", name="value", exact=True).click()
     expect(values.first).to_have_text("975.5")
-    page.get_by_role("link", name="value", exact=False).click()
-    expect(values.first).to_have_text("−0.5")
+    page.keyboard.press("Enter")
+    expect(values.first).to_have_text("-0.5")
     page.get_by_role("link", name="Next").click()
     expect(page.locator(".facts")).to_contain_text("51–100 of 10,000")
     page.get_by_label("Find devices").fill("ONERROR")
@@ -67,14 +67,13 @@ def test_download_has_all_listed_devices_and_no_formulas(opened: OpenedPage) -> 
 
 
 def test_too_large_fleet_says_so_and_reads_other_keys_by_their_beginning(opened: OpenedPage) -> None:
-    def keep_few(route: Route) -> None:
-        answer = route.fetch().json()
+    def keep_few(parameters, answer):
         # Series without times need no further requests.
-        for entry in answer["series"][2:]:
+        for entry in [] if "prefix" in parameters else answer["series"][2:]:
             entry["last_seen"] = None
-        route.fulfill(json=answer)
+        return answer
 
-    opened.page.route("**/v1/series?table=sensor_minute&limit=*", keep_few)
+    opened.api.edits["/v1/series"] = keep_few
     page = open_fleet(opened, "&table=sensor_minute")
     expect(page.locator(".verdict").first).to_contain_text("Only the first 2 series were read")
     page.get_by_label("Find devices").fill("sensor-4999")

@@ -64,13 +64,18 @@ class Views:
         [name], [prefix] = asked["table"], asked.get("prefix", [""])
         self.prefixes += filter(None, [prefix])
         hours = ", min(hour) AS first_seen, max(hour) AS last_seen" if name == "hours" else ""
-        sql = f"SELECT [shop] AS key {hours} FROM {name} WHERE starts_with(shop, ?) GROUP BY shop ORDER BY min(rowid)"
-        series = self.select(sql, prefix)
+        sql = f"SELECT [shop] AS key {hours} FROM {name} WHERE starts_with(shop, ?) AND contains(shop, ?)"
+        series = self.select(
+            f"{sql} GROUP BY shop ORDER BY min(rowid) LIMIT 1001", prefix, *asked.get("contains", [""])
+        )
         route.fulfill(json={"series": series[:1000], "next": "more" if series[1000:] else None})
 
     def answer_query(self, route: Route) -> None:
         asked = parse_qs(urlsplit(route.request.url).query)
-        rows = self.select(f"FROM {asked['table'][0]} WHERE shop IN ?", asked["key"])
+        sql = f"FROM {asked['table'][0]} WHERE shop IN ?"
+        if "from" in asked:
+            sql += f" AND hour >= '{asked['from'][0]}' AND hour < '{asked['to'][0]}'"
+        rows = self.select(sql + (" ORDER BY hour DESC" if asked.get("order") == ["newest"] else ""), asked["key"])
         route.fulfill(json={"rows": rows[: int(asked["limit"][0])], "next": None})
 
     def answer_sql(self, route: Route) -> None:
@@ -106,21 +111,23 @@ def test_large_view_opens_with_its_size_and_its_largest_values(views: Views) -> 
     assert low_contrast_texts(page) == []
     page.locator(".result thead").get_by_text("total").click()
     expect(page.locator(".result tbody a").first).to_have_text("s0")
+    expect(page.locator(".result thead").get_by_text("total")).to_be_focused()
     page.set_viewport_size({"width": 390, "height": 844})
     until(lambda: overflow_px(page) == 0, 60, "the view fits")
 
 
-def test_only_a_click_reads_a_large_view_again(views: Views) -> None:
+def test_only_a_click_reads_a_very_large_view_again(views: Views) -> None:
+    views.database.execute("INSERT INTO shops SELECT 'closed' || i, 0, 0 FROM range(50_000) t(i)")
     page = views.open("shops")
     page.locator(".result").get_by_role("link", name="s2999").click()
     expect(page.locator(".viewbody > .facts")).to_have_text("1 row of 1 chosen key")
     views.database.execute("DELETE FROM shops WHERE total > 1999")
     page.get_by_role("link", name="Show all keys").click()
-    expect(page.locator(".size")).to_contain_text("3,001 rows")
+    expect(page.locator(".size")).to_contain_text("53,001 rows")
+    expect(page.locator(".size .live")).to_contain_text("As of 20")
     assert len(views.statements) == 1
-    assert all("key=" in url for url in views.opened.api.asked if url.startswith("/v1/live"))
     page.get_by_role("button", name="Read again").click()
-    expect(page.locator(".size")).to_contain_text("2,000 rows")
+    expect(page.locator(".size")).to_contain_text("52,000 rows")
 
 
 def test_view_by_time_draws_the_leading_keys_of_its_newest_week(views: Views) -> None:
@@ -130,6 +137,23 @@ def test_view_by_time_draws_the_leading_keys_of_its_newest_week(views: Views) ->
     expect(page.locator(".readout tbody th")).to_contain_text(["s19", "s18", "s17", "s16", "s15"])
     page.get_by_role("link", name="All", exact=True).click()
     expect(page.locator(".size")).to_contain_text("200 rows")
+    page.get_by_role("button", name="Show", exact=True).click()
+    expect(page.locator(".size")).to_contain_text("In this range:200 rows")
+    page.locator(".plot").press("+")
+    expect(page.locator(".size")).to_contain_text("In this range:80 rows")
+    expect(page.locator(".chart .state")).to_have_count(0)
+    expect(page.locator(".plot")).to_be_focused()
+    views.database.execute("DELETE FROM hours WHERE shop = 's19'")
+    expect(page.locator(".size")).to_contain_text("In this range:76 rows")
+
+
+def test_span_stays_when_a_key_is_chosen_and_goes_into_the_statement(views: Views) -> None:
+    page = views.opened.go("/?view=views&table=hours&span=24h")
+    page.locator(".result").get_by_role("link", name="s19").click()
+    expect(page.locator(".viewbody > .facts")).to_have_text("1 row of 1 chosen key")
+    page.get_by_role("link", name="Filter and sort with SQL").click()
+    expect(page.get_by_label("Statement")).to_contain_text("shop = 's19'")
+    expect(page.locator(".result tbody tr")).to_have_count(1)
 
 
 def test_view_by_time_with_few_keys_shows_all_without_a_scan(views: Views) -> None:
@@ -191,9 +215,8 @@ def test_typing_searches_all_keys_only_on_request(views: Views) -> None:
     assert views.prefixes == ["s299"]
 
 
-def test_keys_in_the_catalogue_are_searched_while_typing(views: Views) -> None:
-    page = views.open("hours")
-    expect(page.locator(".count")).to_have_text("20 keys")
-    page.get_by_role("searchbox").fill("s1")
-    expect(page.locator(".count")).to_have_text("11 keys")
-    assert views.prefixes == ["s1"]
+def test_search_of_all_keys_ignores_case_and_position(views: Views) -> None:
+    page = views.open("shops")
+    page.get_by_role("searchbox").fill("DEFINED")
+    page.keyboard.press("Enter")
+    expect(page.locator(".result tbody .text")).to_have_text(["undefined"])

@@ -1,6 +1,6 @@
 """The tab "Views", and views and tables in the graph."""
 
-import json
+import re
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -33,7 +33,10 @@ def open_view(opened: OpenedPage, name: str, key: list[str], order: dict[str, bo
         "time": "hour",
         "needs_key": False,
     }
-    objects = [{"shop": shop, "hour": f"2026-03-01T{hour}:00:00Z", "total": total} for shop, hour, total in rows]
+    objects = [
+        {"shop": shop, "hour": f"2026-03-01T{hour}:00:00Z", "total": total and f"{total:.2f}"}
+        for shop, hour, total in rows
+    ]
     opened.api.views = DECLARATIONS
     opened.page.route("**/v1/tables", lambda route: route.fulfill(json={"tables": [table]}))
     opened.page.route("**/v1/series*", lambda route: route.fulfill(json={"series": [], "next": None}))
@@ -43,7 +46,7 @@ def open_view(opened: OpenedPage, name: str, key: list[str], order: dict[str, bo
         route.fulfill(json={"rows": objects, "next": None})
 
     opened.page.route("**/v1/query*", answer_query)
-    opened.go(f"/?view=views&table={name}").locator(".result").wait_for()
+    opened.go(f"/?view=views&table={name}").locator(".result, .state.empty").wait_for()
     return opened.page
 
 
@@ -107,8 +110,21 @@ def test_first_rows_of_a_view_bring_their_keys_into_the_list(opened: OpenedPage)
     row = {"shop": "north", "hour": "2026-03-01T12:00:00Z", "total": 1}
     page.route("**/v1/series*", lambda route: route.fulfill(json={"series": [{"key": ["north"]}], "next": None}))
     page.route("**/v1/query*", lambda route: route.fulfill(json={"rows": [row], "next": None}))
-    opened.api.live.append(f"event: row\ndata: {json.dumps(row)}\n\n")
     expect(page.locator(".picker .name")).to_have_text(["north"])
+    expect(page.locator(".result tbody td")).to_have_text(["north", "2026-03-01 12:00", "1"])
+
+
+def test_search_finds_any_part_of_a_name(opened: OpenedPage) -> None:
+    names = ["100% Solar", "Hall A, North", "Hall B, North", "Town hall"]
+    page = open_view(opened, "hours", ["shop"], {}, [(name, 12, 1) for name in names])
+    page.route(
+        "**/v1/series*", lambda route: route.fulfill(json={"series": [{"key": [n]} for n in names], "next": None})
+    )
+    for text, matches in {"hall": names[1:], "100% s": names[:1], "Hall A, North": names[1:2]}.items():
+        page.get_by_role("searchbox").fill(text)
+        expect(page.locator(".picker .name")).to_have_text(matches)
+    page.keyboard.press("Enter")
+    expect(page).to_have_url(re.compile(r"key=Hall\+A%252C\+North"))
 
 
 def test_chart_with_too_many_rows_has_the_largest_and_says_so(opened: OpenedPage) -> None:
@@ -126,9 +142,17 @@ def test_chart_with_too_many_series_has_the_largest_and_says_so(opened: OpenedPa
 def test_an_alert_of_a_view_leads_to_the_rows_of_its_key(opened: OpenedPage) -> None:
     page = open_view(opened, "hours", ["shop"], {}, [("a", 12, 1)])
     expect(page.locator(".result tbody tr")).to_have_count(1)
-    alert = alert_rows()[0] | {"pipeline": "hours", "key": "a"}
+    alert = alert_rows()[0] | {
+        "pipeline": "hours",
+        "key": "a",
+        "measure": "rows",
+        "value": 1,
+        "bound": None,
+        "peak": None,
+    }
     page.route("**/v1/alerts*", lambda route: route.fulfill(json={"alerts": [alert]}))
-    opened.go("/?view=alerts").locator(".alerts a").click()
+    expect(opened.go("/?view=alerts").locator(".why > span")).to_have_text(["hour 2026-03-01 12:00", "total 1.00"])
+    page.locator(".alerts a").click()
     expect(page.locator(".viewbody > .facts")).to_have_text("1 row of 1 chosen key")
 
 

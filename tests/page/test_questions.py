@@ -46,7 +46,7 @@ def test_application_accepts_all_requests_of_the_page(opened: OpenedPage) -> Non
         opened.go(view)
         opened.page.wait_for_load_state("load")
         opened.page.locator("#view .taken:visible, #view .servers, #view .alerts").first.wait_for()
-    urls = sorted({url for url in opened.api.asked if not url.startswith("/v1/live") and "cursor=" not in url})
+    urls = sorted({url for url in opened.api.asked if "cursor=" not in url})
     assert len(urls) > 12
     for url, response in application_responses(urls).items():
         # The reader in memory has fewer tables and columns than a deployment.

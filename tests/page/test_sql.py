@@ -26,7 +26,7 @@ def test_times_and_numbers_are_lines_per_text(opened: OpenedPage) -> None:
     expect(page.locator(".panels .title")).to_have_text(["time", "time (4)"])
     expect(page.locator(".readout tbody th")).to_have_text(["a5 rows", f"{MARKUP}5 rows"])
     expect(page.locator(".result tbody tr").nth(1).locator("td")).to_have_text([MARKUP, "2026-03-01 12:59", "0.5", "2"])
-    assert opened.api.statements == [{"sql": "SELECT '&' -- 100%"}]
+    assert opened.api.statements == [{"sql": "SELECT '&' -- 100%", "values": "text"}]
     assert (page.locator("img").count(), low_contrast_texts(page)) == (0, [])
     expect(page.locator(".result tbody tr").last).to_be_in_viewport()
     expect(page.locator("canvas").first).to_be_in_viewport()
@@ -41,7 +41,7 @@ def test_times_and_numbers_are_lines_per_text(opened: OpenedPage) -> None:
 def test_labels_and_numbers_are_bars(opened: OpenedPage) -> None:
     page = run(opened, [("store", "text"), ("profit", "number")], [["a", 30], ["b", -10], [None, None]], truncated=True)
 
-    expect(page.locator(".bars .name")).to_have_text(["a", "b", "–"])
+    expect(page.locator(".bars .name")).to_have_text(["a", "b", "(null)"])
     styles = page.locator(".bars .bar").evaluate_all("(bars) => bars.map((b) => [b.style.marginLeft, b.style.width])")
     assert styles == [["25%", "75%"], ["0%", "25%"], ["25%", "0%"]]
     expect(page.locator(".taken")).to_contain_text("The first 3 rows")
@@ -51,10 +51,10 @@ def test_labels_and_numbers_are_bars(opened: OpenedPage) -> None:
 
 
 def test_other_results_have_no_chart(opened: OpenedPage) -> None:
-    columns = [("n", "integer"), ("tags", "list"), ("at", "timestamp"), ("struct", "other")]
-    page = run(opened, columns, [[1234567, ["a", "b"], "infinity", {"a": 1}]])
+    columns = [("n", "integer"), ("tags", "list"), ("at", "timestamp")]
+    page = run(opened, columns, [[1234567, ["a", "b"], "infinity"]])
 
-    expect(page.locator(".result td")).to_have_text(["1,234,567", "a, b", "infinity", '{"a":1}'])
+    expect(page.locator(".result td")).to_have_text(["1234567", "[a, b]", "infinity"])
     expect(page.locator(".panel")).to_have_count(0)
 
 
@@ -88,7 +88,11 @@ def test_editor_highlights_and_completes_without_trapping_the_keyboard(opened: O
     page = opened.go("/?view=sql")
     expect(page.locator(".schema summary").first).to_have_text("posts")
     editor = page.get_by_label("Statement")
+    editor.wait_for()
+    page.locator("#theme").press("Tab")
+    expect(editor).to_be_focused()
     editor.press_sequentially("FROM netw")
+    expect(page.get_by_role("listbox").get_by_role("option")).to_have_text(["network_minutetable"])
     page.get_by_role("option", name="network_minute").click()
     page.keyboard.insert_text(" SELECT dist")
     page.get_by_role("option", name="bigint").filter(has_text="distinct").click()
@@ -141,4 +145,4 @@ def test_a_stored_table_is_listed_and_its_warnings_are_shown(opened: OpenedPage)
     page.get_by_role("link", name="Show some rows").click()
 
     expect(page.locator(".verdict")).to_have_text(f"Warning: {MARKUP}")
-    assert opened.api.statements == [{"sql": "SELECT *\nFROM rooms\nLIMIT 100"}]
+    assert opened.api.statements == [{"sql": "SELECT *\nFROM rooms\nLIMIT 100", "values": "text"}]

@@ -1,13 +1,12 @@
 """Views without data: empty, unreachable API, missing permission."""
 
 import pytest
-from playwright.sync_api import Route, expect
+from playwright.sync_api import expect
 
 from support.chromium import OpenedPage
 
 pytestmark = pytest.mark.extended
 
-VIEWS = ("views", "fleet", "alerts")
 SENSOR = "/?view=views&table=sensor_minute&key=sensor-0007,temperature"
 PROBLEM = {
     "type": "about:blank",
@@ -18,13 +17,6 @@ PROBLEM = {
 }
 
 
-@pytest.mark.parametrize("view", VIEWS)
-def test_empty_view_has_a_message(opened: OpenedPage, view: str) -> None:
-    opened.api.empty = True
-    opened.go(f"/?view={view}")
-    expect(opened.page.locator(".state.empty h2")).to_contain_text("No ")
-
-
 def test_empty_range_says_so_and_a_preset_leads_to_the_newest_rows(opened: OpenedPage) -> None:
     opened.go(f"{SENSOR}&from=2031-01-01T00:00:00Z&to=2031-01-02T00:00:00Z")
     expect(opened.page.locator(".viewbody > .facts")).to_contain_text("0 rows")
@@ -32,35 +24,14 @@ def test_empty_range_says_so_and_a_preset_leads_to_the_newest_rows(opened: Opene
     opened.page.locator(".readout tbody tr").wait_for()
 
 
-@pytest.mark.parametrize("view", VIEWS)
-def test_problem_is_shown_with_hint_and_retry_button(opened: OpenedPage, view: str) -> None:
-    opened.expected.append("503")
-    paths = ("/v1/query", "/v1/series", "/v1/status", "/v1/alerts")
-    opened.api.failing = dict.fromkeys(paths, (503, PROBLEM))
-    opened.go(SENSOR if view == "views" else f"/?view={view}")
-    failed = opened.page.locator("#view .viewbody .state.failed")
-    expect(failed).to_contain_text("Cassandra does not answer")
-    expect(failed).to_contain_text("see fluvial doctor")
-    opened.api.failing = {}
-    failed.get_by_role("button", name="Try again").click()
-    expect(failed).to_have_count(0)
-
-
-def test_status_retries_automatically(opened: OpenedPage) -> None:
+def test_retry_button_keeps_the_focus_while_the_page_retries(opened: OpenedPage) -> None:
     opened.expected.append("503")
     opened.api.failing = {"/v1/status": (503, PROBLEM)}
-    opened.go("/?view=status")
-    failed = opened.page.locator(".viewbody .state.failed")
-    expect(failed).to_contain_text("see fluvial doctor")
-    button = failed.get_by_role("button", name="Try again")
-    button.focus()
+    button = opened.go("/?view=status").get_by_role("button", name="Try again")
     for _ in range(2):
         with opened.page.expect_response("**/v1/status"):
-            pass
+            button.press("Enter")
     expect(button).to_be_focused()
-    opened.api.failing = {}
-    expect(opened.page.locator(".servers")).to_be_visible()
-    expect(failed).to_have_count(0)
 
 
 def test_key_dialog_opens_after_401(opened: OpenedPage) -> None:
@@ -88,7 +59,6 @@ def test_unreachable_api_is_reported(opened: OpenedPage) -> None:
     opened.go(SENSOR)
     expect(opened.page.locator(".viewbody .state.failed")).to_contain_text("The API does not respond")
     opened.page.unroute("**/v1/query*")
-    opened.page.get_by_role("button", name="Try again").click()
     opened.page.locator(".readout tbody tr").wait_for()
 
 
@@ -101,7 +71,6 @@ def test_failed_list_of_series_is_not_shown_as_empty(opened: OpenedPage, view: s
     failed = opened.page.locator("#view .viewbody .state.failed")
     expect(failed).to_contain_text("Cassandra does not answer")
     opened.api.failing = {}
-    failed.get_by_role("button", name="Try again").click()
     opened.page.locator("#view .viewbody table tbody tr").first.wait_for()
 
 
@@ -126,33 +95,26 @@ def test_empty_filter_result_shows_the_total_number_of_alerts(opened: OpenedPage
 
 
 def test_only_a_chosen_range_hides_a_firing_alert(opened: OpenedPage) -> None:
-    def add_old_alert(route: Route) -> None:
-        answer = route.fetch().json()
-        if "from=" not in route.request.url:
+    def add_old_alert(parameters, answer):
+        if "from" not in parameters:
             answer["alerts"].append(answer["alerts"][0] | {"rule": "ancient", "window_start": "1999-01-01T00:00:00Z"})
-        route.fulfill(json=answer)
+        return answer
 
-    opened.page.route("**/v1/alerts*", add_old_alert)
+    opened.api.edits["/v1/alerts"] = add_old_alert
     expect(opened.go("/?view=alerts").locator(".alerts tbody tr")).to_have_count(3)
     expect(opened.page.locator(".facts")).to_contain_text("and firing alerts of any time")
     expect(opened.go("/?view=alerts&span=30d").locator(".alerts tbody tr")).to_have_count(2)
 
 
 def test_tables_are_reloaded_for_a_new_key(opened: OpenedPage) -> None:
-    def hide_tables(route: Route) -> None:
-        response = route.fetch()
-        found = response.json()
-        if route.request.headers["authorization"] == "Bearer less":
-            found["tables"] = [t for t in found["tables"] if t["name"] == "sensor_minute"]
-        route.fulfill(response=response, json=found)
-
-    opened.go(SENSOR).locator(".readout tbody tr").wait_for()  # this page requests the tables without a key
-    opened.page.evaluate("sessionStorage.setItem('fluvial-api-key', 'less')")
-    opened.page.route("**/v1/tables", hide_tables)
-    opened.go(SENSOR)
-    opened.page.locator(".readout tbody tr").wait_for()
-    opened.page.locator("#key").click()
-    opened.page.locator("dialog").get_by_label("Key").fill("more")
-    opened.page.keyboard.press("Enter")
-    opened.page.locator("select[name=table]").select_option("network_minute")
-    expect(opened.page.locator(".readout tbody tr")).to_have_count(2)
+    opened.expected.append("401")
+    opened.api.edits["/v1/tables"] = lambda _, answer: {"tables": answer["tables"][: 5 if opened.api.key else 1]}
+    page = opened.go(SENSOR)
+    expect(page.locator("select[name=table] option")).to_have_count(1)
+    # The page notices that by itself, as it does if a key is revoked.
+    opened.api.key = "more"
+    page.locator("dialog").get_by_label("Key").fill("more")
+    expect(page.locator(".readout")).to_have_count(0)
+    page.keyboard.press("Enter")
+    page.locator("select[name=table]").select_option("network_minute")
+    expect(page.locator(".readout tbody tr")).to_have_count(2)

@@ -112,7 +112,7 @@ def test_status_shows_the_graph_and_the_ledger(opened: OpenedPage) -> None:
     expect(opened.page.locator("[data-name=sensor_hour]")).to_contain_text("reads sensor_minute")
     expect(opened.page.locator("[data-name=readings] .tag")).to_have_text(["3 dead letters", "worker 412 behind"])
     expect(opened.page.locator(".ledger tbody tr").first).to_contain_text("588,655")
-    expect(opened.page.locator(".verdict")).to_have_text("No problems")
+    expect(opened.page.locator(".verdict")).to_have_text(["No problems", "1 alert is firing"])
 
 
 def test_problems_have_one_line_each(opened: OpenedPage) -> None:

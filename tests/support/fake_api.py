@@ -5,7 +5,6 @@ markup, and errors.
 """
 
 import json
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -26,6 +25,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.reading_hints import derive_hints
 from support.fake_rows import (
     HOUR,
+    METRICS,
     NEWEST,
     OLDEST,
     VIEWS,
@@ -49,7 +49,8 @@ class FakeApi:
     """The URL, the received requests and the state of the API. ``failing`` maps paths to a (status, problem) response.
 
     ``views`` is SQL, or a function that returns a declaration. If ``only`` names some of its views, the others do not run.
-    ``statements`` are the bodies posted to /v1/sql, which returns ``result``.
+    ``statements`` are the bodies posted to /v1/sql, which returns ``result``. ``edits`` maps paths to functions that get the
+    parameters and the generated response of a request, and return the response to send.
     """
 
     url: str = ""
@@ -61,8 +62,7 @@ class FakeApi:
     only: str = ""
     statements: list[dict[str, Any]] = field(default_factory=list)
     result: dict[str, Any] = field(default_factory=dict)
-    live: list[str] = field(default_factory=list)
-    stopping: threading.Event = field(default_factory=threading.Event)
+    edits: dict[str, Callable[[Params, Any], Any]] = field(default_factory=dict)
 
 
 @contextmanager
@@ -70,10 +70,7 @@ def fake_api() -> Iterator[FakeApi]:
     """Serve on a free local port until the block ends."""
     state = FakeApi()
     with http_server(_handler(state)) as state.url:
-        try:
-            yield state
-        finally:
-            state.stopping.set()
+        yield state
 
 
 def _handler(state: FakeApi) -> type[Handler]:
@@ -101,27 +98,11 @@ def _handler(state: FakeApi) -> type[Handler]:
             elif path in state.failing:
                 status, problem = state.failing[path]
                 self._send(status, json.dumps(problem).encode(), "application/problem+json")
-            elif path == "/v1/live":
-                self._live()
             else:
                 response = RESPONSES[path](state, params)
+                if edit := state.edits.get(path):
+                    response = edit(params, response)
                 self._send(200, json.dumps(response).encode(), "application/json")
-
-        def _live(self) -> None:
-            self.send_response(200)
-            self.send_header("Content-Type", "text/event-stream")
-            self.send_header("Connection", "close")
-            self.end_headers()
-            sent = 0
-            try:
-                while not state.stopping.wait(0.02):
-                    for text in state.live[sent:]:
-                        self.wfile.write(text.encode())
-                        sent += 1
-                    self.wfile.write(b": still here\n\n")
-            except OSError:
-                return
-            self.close_connection = True
 
         def _file(self, path: Any) -> None:
             self._send(200, path.read_bytes(), guess_type(path.name)[0] or "application/octet-stream", HEADERS)
@@ -174,7 +155,8 @@ def _series(state: FakeApi, params: Params) -> Any:
     begin = int(params.get("cursor", ["0"])[0] or 0)
     end = begin + int(limit)
     keys = [["too-warm"]] if name == "alerts" else _keys(state.views, name, prefix)
-    keys = [] if state.empty else keys
+    terms = params.get("contains", [""])[0].split(",")
+    keys = [] if state.empty else [key for key in keys if all(term in " ".join(key).lower() for term in terms)]
     hours = {"first_seen": iso(OLDEST), "last_seen": iso(NEWEST // HOUR * HOUR)}
     if name != "alerts" and not _describe_tables(state.views)[name]["window_ms"]:
         hours = dict.fromkeys(hours)
@@ -189,6 +171,8 @@ def _query(state: FakeApi, params: Params) -> Any:
     found = {}
     for text in [] if state.empty else params.get("key", []):
         key = tuple(map(unquote, text.split(",")))
+        if key[1:] and key[1] not in METRICS:
+            continue
         times = list_times(table, key, _ms(asked["from"]), _ms(asked["to"]))[:: -1 if asked["order"] == "newest" else 1]
         found[key] = list(generate_rows(table, key, times[max(0, first - position) : max(0, end - position)]))
         position += len(times)
@@ -207,7 +191,13 @@ def _query(state: FakeApi, params: Params) -> Any:
         ]
         return response | {"series": series}
     rows = (row for of_key in found.values() for row in of_key)
-    shown = [{name: iso(row[name]) if types[name] == "timestamp" else row[name] for name in names} for row in rows]
+
+    def encode(name: str, value: Any) -> Any:
+        if types[name] == "timestamp":
+            return iso(value)
+        return str(value) if asked.get("values") == "text" and type(value) in (int, float) else value
+
+    shown = [{name: encode(name, row[name]) for name in names} for row in rows]
     return response | {"columns": names, "rows": shown}
 
 

@@ -155,7 +155,7 @@ def deployment_status() -> Row:
             {"name": "cassandra", "ok": True, "told": "3 of 3 nodes up"},
         ],
         "problems": [], "views": [], "freshness": [], "view_costs": [], "paused_inputs": [],
-        "inspection": {"open_dead_letters": {"readings": 3}},
+        "inspection": {"open_dead_letters": {"readings": 3}, "dead_letter_reasons": []},
         "ways": ways,
         "topics": topics,
         "groups": [

@@ -23,7 +23,7 @@ _TIME_PLACEHOLDER = "\0"
 def describe_access(settings: Settings, catalog: Catalog, access: LocalAccess) -> str:
     """Return the text for the user. It has the key, so it must not be logged."""
     view_name, tables = _choose_view(settings, catalog)
-    query = f"?{urlencode({'view': 'tables', 'table': view_name})}" if view_name else ""
+    query = f"?{urlencode({'view': 'views', 'table': view_name})}" if view_name else ""
     lines = [
         f"Page     {access.api_url.rstrip('/')}/{query}",
         f"Gateway  {access.gateway_url}, gRPC at {access.grpc_target}",

@@ -94,7 +94,7 @@ def test_shell_passes_the_event_unchanged_and_adds_the_time():
     arguments = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=True).stdout.splitlines()
     assert {"http://127.0.0.1:1/v1/topics/notes/events", "Authorization: Bearer flv_secret"} <= set(arguments)
     assert json.loads(arguments[-1]) == [{"t": "NOW", "label": 'it\'s $HOME `id` "x"'}]
-    assert "http://127.0.0.1:3/?view=tables&table=labels" in printed
+    assert "http://127.0.0.1:3/?view=views&table=labels" in printed
 
 
 @pytest.mark.parametrize(

@@ -34,33 +34,35 @@ export function useApiKey(key) {
 
 /** Path with a query string. Lists repeat their parameter; empty values are omitted, except for keys. */
 export function address(path, params = {}) {
-  const query = new URLSearchParams();
+  const search = new URLSearchParams();
   for (const [name, value] of Object.entries(params)) {
     for (const one of Array.isArray(value) ? value : [value]) {
-      if (one !== null && one !== undefined && (one !== "" || name === "key")) query.append(name, one);
+      if (one !== null && one !== undefined && (one !== "" || name === "key")) search.append(name, one);
     }
   }
-  const text = query.toString().replaceAll("%2C", ",").replaceAll("%3A", ":");
+  const text = search.toString().replaceAll("%2C", ",").replaceAll("%3A", ":");
   return text ? `${path}?${text}` : path;
 }
 
 /** Fetch with the API key, if there is one; with `json`, post it. Throws a Problem unless the request succeeds. */
-export async function ask(url, { accept = "application/json", signal, headers = {}, json } = {}) {
+export async function ask(url, { accept = "application/json", signal, json } = {}) {
   const key = apiKey();
-  const sent = { Accept: accept, ...headers };
+  const sent = { Accept: accept };
   if (key) sent.Authorization = `Bearer ${key}`;
   const request = json ? { method: "POST", body: JSON.stringify(json) } : {};
   if (json) sent["Content-Type"] = "application/json";
-  let response;
-  try {
-    response = await fetch(url, { ...request, headers: sent, signal, cache: accept === "text/event-stream" ? "no-store" : "default" });
-  } catch (error) {
-    if (error.name === "AbortError") throw error;
-    throw new Problem(0, "The API does not respond", `${location.origin} cannot be reached.`, "Check that `fluvial api` is running, then try again.");
-  }
+  const response = await fetch(url, { ...request, headers: sent, signal }).catch(reportSilence);
   if (!response.ok) throw await problemOf(response);
   return response;
 }
+
+function reportSilence(error) {
+  if (error.name === "AbortError" || error instanceof Problem) throw error;
+  throw new Problem(0, "The API does not respond", `${location.origin} cannot be reached.`, "Check that `fluvial api` is running.");
+}
+
+/** Whether a failure is one of the servers or the network, so that it is worth repeating an expensive request unchanged. */
+export const mayPassByItself = ({ status }) => [0, 429, 502, 503, 504].includes(status);
 
 async function problemOf(response) {
   const type = response.headers.get("content-type") ?? "";
@@ -70,7 +72,19 @@ async function problemOf(response) {
   return Object.assign(new Problem(response.status, title, body.detail ?? "", body.next ?? (wait ? `Try again in ${wait} s.` : "")), { estimate: body.estimate, position: body.position });
 }
 
-export const getJson = async (path, params, signal) => (await ask(address(path, params), { signal })).json();
+// A connection can die without a sign. Then only another request gets a response.
+const LONGEST_WAIT_MS = 120_000;
+
+export async function getJson(path, params, signal) {
+  const limited = AbortSignal.any([AbortSignal.timeout(LONGEST_WAIT_MS), ...(signal ? [signal] : [])]);
+  return (await ask(address(path, params), { signal: limited })).json().catch(reportSilence);
+}
+
+/** The response of /v1/query, with numbers as texts. */
+export const query = (params, signal) => getJson("/v1/query", { ...params, values: "text" }, signal);
+
+/** The response of /v1/sql, with numbers as texts. */
+export const runSql = async (request, signal) => (await ask("/v1/sql", { json: { ...request, values: "text" }, signal })).json().catch(reportSilence);
 
 const MAX_PAGES = 100;
 
@@ -79,8 +93,7 @@ export async function queryColumns(params, signal) {
   let answer = null;
   let cursor = null;
   for (let page = 0; page < MAX_PAGES; page += 1) {
-    const url = address("/v1/query", { ...params, format: "columns", cursor });
-    const part = await (await ask(url, { accept: "application/vnd.fluvial.columns+json", signal })).json();
+    const part = await getJson("/v1/query", { ...params, format: "columns", cursor }, signal);
     answer = answer ? joined(answer, part) : part;
     cursor = part.next;
     if (!cursor) return answer;
@@ -101,11 +114,10 @@ function joined(answer, part) {
 export async function queryRows(params, signal, most = 20_000) {
   const rows = [];
   let cursor = null;
-  let table = params.table;
   do {
-    const part = await getJson("/v1/query", { ...params, cursor }, signal);
+    const part = await query({ ...params, cursor }, signal);
     rows.push(...part.rows);
-    ({ next: cursor, table } = part);
+    cursor = part.next;
   } while (cursor && rows.length < most);
-  return { table, rows };
+  return rows;
 }

@@ -2,21 +2,33 @@
 
 const SVG = "http://www.w3.org/2000/svg";
 
+// By element: its listeners by the type of their event. They are kept here so that `refresh` can exchange them.
+const listeners = new WeakMap();
+
+function dispatch(event) {
+  listeners.get(event.currentTarget)[event.type]?.(event);
+}
+
+function listen(element, byType) {
+  listeners.set(element, byType);
+  for (const type of Object.keys(byType)) element.addEventListener(type, dispatch);
+}
+
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value === null || value === undefined || value === false) continue;
-    if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
-    else if (name === "value" || name === "checked" || name === "selected") element[name] = value;
+    if (name.startsWith("on")) listen(element, { ...listeners.get(element), [name.slice(2)]: value });
+    else if (name === "checked" || name === "selected" || (name === "value" && element.tagName === "INPUT")) element[name] = value;
     else element.setAttribute(name, value === true ? "" : value);
   }
   append(element, children);
   return element;
 }
 
+const listChildren = (children) => children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false);
+
 function append(element, children) {
-  for (const child of children.flat(Infinity)) {
-    if (child !== null && child !== undefined && child !== false) element.append(child);
-  }
+  for (const child of listChildren(children)) element.append(child);
 }
 
 export const h = (tag, attributes = {}, ...children) => fill(document.createElement(tag), attributes, children);
@@ -26,9 +38,12 @@ export const svg = (tag, attributes = {}, ...children) =>
 
 /** Replace the children. If one of them has the focus, it keeps it, or passes it to the new control that takes its place. */
 export function replace(element, ...children) {
+  const nodes = listChildren(children);
+  // Attaching an element again would reset its scroll position.
+  if (nodes.length === element.childNodes.length && nodes.every((node, i) => node === element.childNodes[i])) return element;
   const focused = element.contains(document.activeElement) && document.activeElement !== element ? document.activeElement : null;
   element.replaceChildren();
-  append(element, children);
+  append(element, nodes);
   if (focused) successorOf(focused, element)?.focus({ preventScroll: true });
   return element;
 }
@@ -42,15 +57,15 @@ function successorOf(control, parent) {
 
 /**
  * Update the element's children to match these, changing only what differs, so that focus, selection, scroll positions and
- * clicks in progress are kept. For frequent updates; listeners of the new children are lost.
+ * clicks in progress are kept. Existing elements take over the listeners, which must therefore get theirs from the event.
  */
 export function refresh(element, ...children) {
   match(element, replace(document.createElement("div"), ...children));
 }
 
-function match(element, wanted) {
+function match(element, model) {
   // Copies of the lists, as nodes that are moved to the element leave the other list.
-  const [there, nodes] = [[...element.childNodes], [...wanted.childNodes]];
+  const [there, nodes] = [[...element.childNodes], [...model.childNodes]];
   nodes.forEach((node, i) => {
     const old = there[i];
     if (!old) element.append(node);
@@ -58,20 +73,24 @@ function match(element, wanted) {
     else if (node.nodeType === Node.TEXT_NODE) {
       if (old.data !== node.data) old.data = node.data;
     } else {
+      const { value, checked } = node;
       matchAttributes(old, node);
+      if (listeners.has(old) || listeners.has(node)) listen(old, listeners.get(node) ?? {});
       match(old, node);
+      if (old.matches("input, select") && old.value !== value) old.value = value;
+      if (old.matches("input")) old.checked = checked;
     }
   });
   there.slice(nodes.length).forEach((node) => node.remove());
 }
 
-function matchAttributes(element, wanted) {
+function matchAttributes(element, model) {
   // Elements that the user has opened stay open.
-  const kept = (name) => name === "open" || name === "style" || wanted.hasAttribute(name);
+  const kept = (name) => name === "open" || name === "style" || model.hasAttribute(name);
   for (const { name } of [...element.attributes]) if (!kept(name)) element.removeAttribute(name);
-  for (const { name, value } of wanted.attributes) if (name !== "style" && element.getAttribute(name) !== value) element.setAttribute(name, value);
+  for (const { name, value } of model.attributes) if (name !== "style" && element.getAttribute(name) !== value) element.setAttribute(name, value);
   // Setting the attribute would be an inline style, which the content security policy forbids.
-  if (element.style.cssText !== wanted.style.cssText) element.style.cssText = wanted.style.cssText;
+  if (element.style.cssText !== model.style.cssText) element.style.cssText = model.style.cssText;
 }
 
 const sign = (e) => [e.tagName, e.getAttribute("name"), e.getAttribute("aria-label"), e.tagName === "SELECT" ? "" : e.textContent].join();

@@ -12,11 +12,10 @@ export const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word
 
 /** `params` are those of /v1/query: table, key (list), from, to. */
 export function takeAlong(params) {
-  const problem = h("div");
   const urls = (format) => address("/v1/query", { ...params, format });
   const key = apiKey() ? `-H "Authorization: Bearer $FLUVIAL_KEY" ` : "";
   const curl = `curl ${key}${quoted(location.origin + urls("csv"))}`;
-  const files = FORMATS.map(([format, name, ending]) => download(urls(format), name, `${params.table}.${ending}`, problem));
+  const files = FORMATS.map(([format, name, ending]) => download(urls(format), name, `${params.table}.${ending}`));
   const query = queryLine(params);
   const copies = [["curl", curl], ["fluvial query", query], ["Parquet export", `${query} --format parquet --output ${quoted(`${params.table}.parquet`)}`]];
   return h(
@@ -24,7 +23,6 @@ export function takeAlong(params) {
     { class: "taken" },
     h("span", { class: "group" }, h("span", { class: "label" }, "Download all rows"), files),
     h("span", { class: "group" }, h("span", { class: "label" }, "Copy a command"), copies.map(([name, line]) => copyButton(name, line))),
-    problem,
   );
 }
 
@@ -37,7 +35,7 @@ function queryLine({ table, key: keys, from, to, zone }) {
 }
 
 export function copyButton(name, line) {
-  const button = h("button", { type: "button", title: line, "data-line": line, onclick: async () => {
+  const onclick = async ({ currentTarget: button }) => {
     try {
       await navigator.clipboard.writeText(line);
       replace(button, "Copied");
@@ -49,22 +47,24 @@ export function copyButton(name, line) {
       field.select();
     }
     setTimeout(() => replace(button, name), 1600);
-  } }, name);
-  return button;
+  };
+  return h("button", { type: "button", title: line, "data-line": line, onclick }, name);
 }
 
-/** A link or button; `json` is the body of a POST. Problems are shown in the element `problem`. */
-export function download(url, name, filename, problem, json) {
+/** A link or button; `json` is the body of a POST. A problem is shown at the end of its footer. */
+export function download(url, name, filename, json) {
   // A plain link streams to disk. With an API key or a body, the page has to fetch the file.
   if (!apiKey() && !json) return h("a", { href: url, download: filename }, name);
-  const fetchIt = async () => {
+  const onclick = async ({ currentTarget }) => {
+    const footer = currentTarget.closest("footer");
+    footer.querySelector(".failed")?.remove();
     try {
       save(await (await ask(url, { accept: "*/*", json })).blob(), filename);
-    } catch (error) {
-      replace(problem, failed(error, fetchIt));
+    } catch (problem) {
+      footer.append(failed(problem));
     }
   };
-  return h("button", { type: "button", onclick: fetchIt }, name);
+  return h("button", { type: "button", onclick }, name);
 }
 
 export function save(blob, filename) {

@@ -1,4 +1,4 @@
-// Number formats: grouped digits, a real minus sign, and only significant digits.
+// The page's own figures, such as counts and the labels of axes. Values of columns are written by values.js.
 
 const integers = new Intl.NumberFormat("en-GB", { maximumFractionDigits: 0 });
 const sign = (text) => text.replace("-", "−");
@@ -7,12 +7,12 @@ export const integer = (n) => (n === null || n === undefined ? "–" : sign(inte
 
 export const fixed = (n, places) => sign(n.toLocaleString("en-GB", { minimumFractionDigits: places, maximumFractionDigits: places }));
 
-/** Six significant digits unless others are asked for, but never fewer than two decimals; very large and very small ones as powers of ten. */
-export function number(n, digits = 6) {
-  if (n === null || n === undefined || Number.isNaN(n)) return "–";
+/** The label of a tick: six significant digits, but never fewer than two decimals. */
+export function number(n) {
+  if (n === null || n === undefined) return "–";
   const size = Math.abs(n);
-  if (size !== 0 && (size >= 1e12 || size < 1e-4)) return sign(n.toExponential(digits - 3)).replace("e+", " × 10^").replace(/e[−-]/, " × 10^−");
-  return sign(n.toLocaleString("en-GB", { maximumSignificantDigits: digits, maximumFractionDigits: 2, roundingPriority: "morePrecision" }));
+  if (size !== 0 && (size >= 1e12 || size < 1e-4)) return sign(n.toExponential(3));
+  return sign(n.toLocaleString("en-GB", { maximumSignificantDigits: 6, maximumFractionDigits: 2, roundingPriority: "morePrecision" }));
 }
 
 /** 1234567 → "1.23 M": for tiles, with the exact number in a title. */

@@ -1,5 +1,7 @@
 // Keys of series in URLs: parts joined by commas, with commas and percent signs in them percent-encoded.
 
+import { NULL } from "./values.js";
+
 const encodePart = (part) => part.replaceAll("%", "%25").replaceAll(",", "%2C");
 
 export const joinKey = (parts) => parts.map(encodePart).join(",");
@@ -20,4 +22,27 @@ function compareParts(a, b) {
 export const compareKeys = (a, b) => a.reduce((order, part, i) => order || compareParts(part, b[i]), 0);
 
 /** The key as shown to users. */
-export const keyLabel = (parts) => (parts.length ? parts.map((part) => part || "(empty)").join(" · ") : "total");
+export const keyLabel = (parts) => (parts.length ? parts.map((part) => part || "(empty)").join(" · ") : "all rows");
+
+/** One part of a key, as /v1/query names it. A text that looks like the name of null gets a backslash. */
+export const keyPart = (value) => (value === null || value === undefined ? NULL : String(value).replace(/^\\*\(null\)$/, "\\$&"));
+
+export const keyOfRow = (table, row) => table.key.map((name) => keyPart(row[name]));
+
+const [KEYS_PER_REQUEST, CHARACTERS_PER_REQUEST] = [200, 6000];
+
+/** Divide keys so that each request stays within the API's limits. */
+export function batchesOf(keys) {
+  const batches = [];
+  let characters = Infinity;
+  for (const key of keys) {
+    const length = encodeURIComponent(key).length;
+    if (characters + length > CHARACTERS_PER_REQUEST || batches.at(-1).length === KEYS_PER_REQUEST) {
+      batches.push([]);
+      characters = 0;
+    }
+    batches.at(-1).push(key);
+    characters += length;
+  }
+  return batches;
+}

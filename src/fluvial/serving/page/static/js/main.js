@@ -1,11 +1,11 @@
-// Starts the page: navigation, clock, time zone, theme, API key; and mounts the view in the URL.
+// Starts the page: navigation, clock, time zone, theme, API key; and mounts the view in the address.
 
 import { apiKey, useApiKey } from "./api.js";
 import { entitle, h, refresh, replace } from "./dom.js";
 import { askForKey } from "./key-dialog.js";
-import { FIRST_VIEW, here, link, startRouter } from "./router.js";
+import { FIRST_VIEW, link, notify, startRouter, valuesOf } from "./router.js";
 import { empty } from "./states.js";
-import { declaration } from "./tables.js";
+import { declaration, onDeclaration } from "./tables.js";
 import { startTheme } from "./theme.js";
 import { clockTime } from "./time.js";
 import * as alerts from "./views/alerts.js";
@@ -13,48 +13,58 @@ import * as fleet from "./views/fleet.js";
 import * as views from "./views/materialized.js";
 import * as sql from "./views/sql.js";
 import * as status from "./views/status.js";
-import { followZone, startZoneChoice } from "./zone-choice.js";
+import { ZoneChoice, chosenZone, followZone } from "./zone-choice.js";
 
 /** A view has `title`, `isOffered(declaration)`, and `mount(root)`, which returns `{update(params), unmount()}`. */
 const VIEWS = { views, fleet, sql, status, alerts };
 const root = document.getElementById("view");
+const zoneChoice = new ZoneChoice(document.getElementById("zone"));
+// A tab opens as the user has left it.
+const lastValues = new Map();
 let current = null;
+// Undefined while it is loading, and null if that has failed.
+let declared;
 
 function show({ view, params }) {
-  if (current?.name === view) {
-    current.mounted.update(params);
-    return;
-  }
+  zoneChoice.update(params);
+  lastValues.set(view, valuesOf(params));
+  if (current?.name !== view || current.zone !== chosenZone()) mount(view);
+  showTabs();
+  current.mounted.update(params);
+}
+
+function mount(name) {
   current?.mounted.unmount();
   replace(root);
   followZone();
-  const module = Object.hasOwn(VIEWS, view) ? VIEWS[view] : null;
-  root.className = `view-${module ? view : "unknown"}`;
+  tick();
+  const module = Object.hasOwn(VIEWS, name) ? VIEWS[name] : null;
+  root.className = `view-${module ? name : "unknown"}`;
   entitle(module?.title ?? "Unknown page");
-  const mounted = module ? module.mount(root) : unknown(view);
-  current = { name: view, mounted };
-  showTabs();
-  mounted.update(params);
+  current = { name, zone: chosenZone(), mounted: module ? module.mount(root) : mountUnknown(name) };
+  declaration().catch(() => {
+    declared ??= null;
+    showTabs();
+  });
 }
 
-function unknown(view) {
-  replace(root, empty("Unknown page", `There is no page “${view}”.`, h("a", { href: link(FIRST_VIEW) }, "Go to the start")));
+function mountUnknown(name) {
+  replace(root, empty("Unknown page", `There is no page “${name}”.`, h("a", { href: link(FIRST_VIEW) }, "Go to the start")));
   return { update() {}, unmount() {} };
 }
 
-/** Offer the views that have something to show. If that is unknown, offer all: each of them reports the problem. */
-async function showTabs() {
-  const declared = await declaration().catch(() => null);
-  const offered = Object.entries(VIEWS).filter(([name, module]) => !declared || name === current.name || module.isOffered(declared));
-  refresh(document.getElementById("nav"), offered.map(([name, module]) => h("a", { href: link(name), "aria-current": name === current.name ? "page" : null }, module.title)));
-  offerZones(declared?.views.map(({ series }) => series?.zone).filter(Boolean) ?? []);
-}
-
-function again() {
-  current?.mounted.unmount();
-  current = null;
-  tick();
-  show(here());
+/** Offer the views that have something to show. If that cannot be read, offer all: each of them reports the problem. */
+function showTabs() {
+  if (declared === undefined) return;
+  const offered = Object.entries(VIEWS).filter(
+    ([name, module]) => !declared || name === current.name || module.isOffered(declared),
+  );
+  const tabs = offered.map(([name, module]) => {
+    const isCurrent = name === current.name;
+    const href = link(name, { ...lastValues.get(name), zone: chosenZone() });
+    return h("a", { href, "aria-current": isCurrent ? "page" : null }, module.title);
+  });
+  refresh(document.getElementById("nav"), tabs);
 }
 
 function startKey() {
@@ -67,12 +77,11 @@ function startKey() {
     if (key === null) return;
     useApiKey(key);
     mark();
-    again();
+    current.mounted.unmount();
+    current = null;
+    notify();
   };
   button.addEventListener("click", () => ask(""));
-  addEventListener("unhandledrejection", (event) => {
-    if (event.reason?.name === "AbortError") event.preventDefault();
-  });
   document.addEventListener("fluvial-key-wanted", () => ask("The API requires a valid key."));
   mark();
 }
@@ -81,9 +90,20 @@ function tick() {
   document.getElementById("clock").textContent = clockTime(Date.now());
 }
 
-const offerZones = startZoneChoice(document.getElementById("zone"), again);
+addEventListener("unhandledrejection", (event) => {
+  if (event.reason?.name === "AbortError") event.preventDefault();
+});
+// Following this link would replace the fragment, which can have parameters.
+document.querySelector(".skip").addEventListener("click", (event) => {
+  event.preventDefault();
+  root.focus();
+});
+onDeclaration((latest) => {
+  declared = latest;
+  zoneChoice.offer(declared.views.map(({ series }) => series?.zone));
+  showTabs();
+});
 startTheme(document.getElementById("theme"));
 setInterval(tick, 1000);
-tick();
 startKey();
 startRouter(show);

@@ -1,232 +1,233 @@
-// Selection of series: searched by prefix on the server and loaded page by page, so that there can be any number.
-// Where a search can read all keys, typing only filters the loaded ones, and the user starts the search.
+// The selection of keys. A short list follows the view, and is searched in the page. A long one is searched on the server.
 
-import { getJson } from "./api.js";
-import { h, replace, say } from "./dom.js";
-import { integer } from "./format.js";
-import { compareKeys, joinKey, keyLabel, splitKey } from "./keys.js";
-import { failed } from "./states.js";
+import { h, refresh, say } from "./dom.js";
+import { EmptyKeys } from "./empty-keys.js";
+import { Follower } from "./follower.js";
+import { integer, plural } from "./format.js";
+import { KeyList, filterKeys, hasRows } from "./key-list.js";
+import { joinKey, keyLabel } from "./keys.js";
+import { draftOf, keepDraft } from "./router.js";
 import { VirtualList } from "./virtual-list.js";
 
-const PAGE = 1000;
-// After this number, the user has to enter a longer prefix.
-const MOST = 50_000;
+// Beyond this number, the user has to search.
+const MOST_LOADED = 50_000;
+// A search asks before it sends further requests, each of which can examine 50,000 keys.
+const SEARCH_REQUESTS = 4;
+const ENOUGH_MATCHES = 1000;
 const TYPING_MS = 150;
 
-/** Calls `onPick(keys)` with the selected joined keys, at most `most`. `mayScan`: the keys may not be in the catalogue. */
+/** Calls `onPick(keys)` with the selected joined keys, at most `most`. */
 export class Picker {
-  constructor({ table, label, noun, singular = noun, most, mayScan = false, onPick }) {
-    Object.assign(this, { table, noun, singular, most, mayScan, onPick });
-    this.chosen = [];
-    this.colours = new Map();
-    this.items = [];
-    this.matches = [];
+  chosen = [];
+  colours = new Map();
+  matches = [];
+  /** Whether the first page has all keys of the view. */
+  isShort = false;
+  /** Whether the keys are in the catalogue. Otherwise a search can read the whole view, so only the user starts it. */
+  isCatalogued = false;
+
+  constructor({ table, most, onPick }) {
+    Object.assign(this, { table, most, onPick });
+    const label = table.key.join(" · ");
     this.list = new VirtualList({
       label,
-      drawRow: (item) => this.row(item),
-      onNearEnd: () => this.text === this.prefix && this.more(),
-      onKey: (event, index) => this.key(event, index),
+      drawRow: (item) => this.drawRow(item),
+      onNearEnd: () => this.loadMore(),
+      onKey: (event, index) => this.onListKey(event, this.matches[index]),
     });
     this.count = h("p", { class: "count", role: "status" });
     this.search = h("input", {
       type: "search",
+      value: draftOf("keys", table.name) ?? "",
       placeholder: `Find ${label}`,
-      "aria-label": `${label}: find by prefix`,
+      "aria-label": `Find ${label}`,
       spellcheck: "false",
       autocomplete: "off",
-      oninput: () => this.type(),
-      onkeydown: (event) => {
-        if (event.key === "ArrowDown") {
-          event.preventDefault();
-          this.list.element.focus();
-        } else if (event.key === "Enter") this.enter();
-      },
+      oninput: () => this.onTyping(),
+      onkeydown: (event) => this.onSearchKey(event),
     });
     this.element = h("section", { class: "picker", "aria-label": label }, this.search, this.count, this.list.element);
-    this.load();
+    this.follower = new Follower(this.list.element);
+    const listVisible = () => (this.isCatalogued ? this.list.visibleItems.map(({ joined }) => joined) : []);
+    this.emptyKeys = new EmptyKeys(table, listVisible, () => this.show());
+    this.load("");
   }
 
   get text() {
     return this.search.value.trim();
   }
 
-  type() {
+  /** Whether the list is that of the typed text, although it may have further pages. */
+  get isSearched() {
+    return this.isShort || this.text === this.searched;
+  }
+
+  onTyping() {
+    keepDraft("keys", this.table.name, this.search.value);
     clearTimeout(this.typing);
-    if (!this.mayScan) this.typing = setTimeout(() => this.load(), TYPING_MS);
-    else if (!this.text.startsWith(this.prefix)) this.load("");
-    else if (!this.problem) {
-      this.list.top();
-      this.show();
-    }
-  }
-
-  load(prefix = this.text) {
-    clearTimeout(this.typing);
-    this.loading?.abort();
-    this.loading = new AbortController();
-    this.prefix = prefix;
-    this.loaded = this.begin();
-  }
-
-  /** Load the list again if live rows have more keys than before, and than it has. This does not disturb a search. */
-  expect(count) {
-    const hasGrown = count > (this.expected ?? Infinity);
-    this.expected = count;
-    if (hasGrown && !this.text && count > this.items.length && this.items.length < PAGE) this.load();
-  }
-
-  async begin() {
-    this.items = [];
-    this.next = "";
-    this.busy = false;
+    if (this.isCatalogued && !this.isShort) this.typing = setTimeout(() => this.load(this.text), TYPING_MS);
+    else if (!this.text.startsWith(this.searched)) this.load("");
     this.list.top();
-    this.list.element.replaceChildren(this.list.rows);
-    const page = this.more();
-    if (this.mayScan) this.show();
-    await page;
+    this.show();
   }
 
-  /** The first listed series, or null. Throws the error if loading failed. */
-  async first() {
-    for (let seen = null; seen !== this.loaded; await seen) seen = this.loaded;
-    if (this.problem) throw this.problem;
-    return this.items[0] ?? null;
+  load(search) {
+    clearTimeout(this.typing);
+    this.paging?.abort();
+    Object.assign(this, {
+      searched: search,
+      keys: null,
+      paging: null,
+      hasFailed: false,
+      requestsLeft: search ? SEARCH_REQUESTS : Infinity,
+    });
+    this.follower.follow({
+      read: (signal) => new KeyList(this.table, search).loadPage(signal),
+      repeats: (keys) => keys.isComplete,
+      show: (keys) => this.useKeys(keys),
+      fail: () => this.showFailure(),
+    });
+    this.show();
   }
 
-  /** Select the key that was entered, or else its first match, also if the results are still loading. */
-  async enter() {
-    const { text } = this;
-    const exact = this.mayScan && text ? await this.lookUp(text) : null;
-    if (text !== this.text) return;
-    if (exact) {
-      this.only(exact);
+  useKeys(keys) {
+    Object.assign(this, { keys, hasFailed: false });
+    this.isShort = !this.searched && keys.isComplete;
+    // Only the catalogue has hours.
+    this.isCatalogued ||= keys.items.some((item) => item.last_seen);
+    const isAsked = this.isCatalogued || this.entered === this.text;
+    if (isAsked && !this.isSearched) this.load(this.text);
+    else this.show();
+  }
+
+  async loadMore() {
+    const { keys } = this;
+    if (!keys || keys.isComplete || this.paging || !this.isSearched || !this.requestsLeft || keys.items.length >= MOST_LOADED)
       return;
-    }
-    if (text !== this.prefix && !(this.isComplete() && this.matches.length)) this.load();
-    await this.loaded;
-    if (text === this.text && this.matches.length) this.only(this.matches[this.list.active]);
+    const { signal } = (this.paging = new AbortController());
+    const hasLoaded = await keys.loadPage(signal).then(
+      () => true,
+      () => false,
+    );
+    if (signal.aborted) return;
+    Object.assign(this, { paging: null, requestsLeft: hasLoaded ? this.requestsLeft - 1 : 0 });
+    this.show();
   }
 
-  /** The item of a whole key that has rows, or null. Unlike a search, this reads one partition. */
-  async lookUp(joined) {
-    const { signal } = this.loading;
-    // The API refuses a text that is no key, such as the first of two parts.
-    const answer = await getJson("/v1/query", { table: this.table, key: joined, limit: 1 }, signal).catch(() => null);
-    signal.throwIfAborted();
-    return answer?.rows.length ? { key: splitKey(joined), joined } : null;
-  }
-
-  /** Whether all matches of the text are loaded. */
-  isComplete() {
-    return this.mayScan && this.next === null && !this.problem;
-  }
-
-  async more() {
-    if (this.busy || this.next === null || this.items.length >= MOST) return;
-    this.busy = true;
-    this.problem = null;
-    const { signal } = this.loading;
-    try {
-      const params = { table: this.table, prefix: this.prefix, limit: PAGE, cursor: this.next };
-      const { series, next } = await getJson("/v1/series", params, signal);
-      if (signal.aborted) return;
-      // Only within a page, so that the list does not move while it is scrolled.
-      series.sort((a, b) => compareKeys(a.key, b.key));
-      this.items = this.items.concat(series.map((one) => ({ ...one, joined: joinKey(one.key) })));
-      this.next = next;
-      this.busy = false;
-      if (this.mayScan && series.some((one) => one.last_seen)) {
-        // Only the catalogue has hours, and it finds a prefix at once.
-        this.mayScan = false;
-        if (this.text !== this.prefix) this.type();
-      }
-      this.show();
-    } catch (problem) {
-      if (signal.aborted) return;
-      this.next = null;
-      this.busy = false;
-      this.problem = problem;
-      replace(this.count);
-      replace(this.list.element, failed(problem, () => this.load()));
-    }
+  showFailure() {
+    this.hasFailed = true;
+    this.show();
   }
 
   show() {
-    this.matches = this.mayScan ? this.items.filter(({ joined }) => joined.startsWith(this.text)) : this.items;
-    replace(this.count, this.describeMatches());
+    this.matches = filterKeys(this.keys?.items.filter(({ joined }) => !this.emptyKeys.has(joined)) ?? [], this.text);
+    refresh(this.count, this.describeMatches());
     this.list.set(this.matches);
+    if (this.searched && this.matches.length < ENOUGH_MATCHES) this.loadMore();
+    const hasResult = this.isSearched && (this.matches.length > 0 || this.keys?.isComplete);
+    if (!hasResult || this.entered !== this.text) return;
+    this.entered = null;
+    if (this.matches.length) this.pickOnly(this.matches[this.list.active]);
   }
 
   describeMatches() {
-    const { length } = this.matches;
-    if (this.busy && !this.items.length) return this.prefix ? `Searching all ${this.noun}…` : "Loading…";
-    if (this.mayScan && this.next && this.text !== this.prefix) {
-      return [`${integer(length)} of ${integer(this.items.length)} loaded ${this.noun}`, h("button", { type: "button", onclick: () => this.load() }, "Search all")];
+    const { keys, matches } = this;
+    const button = (text, onclick) => h("button", { type: "button", onclick }, text);
+    if (this.hasFailed) return "The keys cannot be read. Trying again…";
+    if (!keys) return this.searched ? "Searching…" : "Loading…";
+    if (!this.isSearched && !keys.isComplete) {
+      if (this.isCatalogued) return "Searching…";
+      return [
+        `${integer(matches.length)} of ${plural(keys.items.length, "loaded key")}`,
+        button("Search all", () => this.load(this.text)),
+      ];
     }
-    if (!length) return `No ${this.noun} ${this.text ? "with this prefix" : "yet"}`;
-    const found = `${integer(length)}${this.next ? "+" : ""} ${length === 1 ? this.singular : this.noun}`;
-    return length >= MOST && this.next ? `${found}; enter a longer prefix to see others` : found;
+    if (keys.isComplete)
+      return matches.length ? plural(matches.length, "key") : this.text ? "No key has this text" : "No keys yet";
+    const count = `${integer(matches.length)}+ keys`;
+    if (keys.items.length >= MOST_LOADED) return `${count}; search to see others`;
+    const resume = () => {
+      this.requestsLeft = this.searched ? SEARCH_REQUESTS : Infinity;
+      this.show();
+    };
+    return this.requestsLeft ? count : [count, button("Look further", resume)];
   }
 
-  row(item) {
-    const chosen = this.chosen.includes(item.joined);
-    const mark = h("span", { class: "mark", "aria-hidden": "true", title: chosen ? "Remove from the chart" : "Add to the chart" });
-    if (chosen) mark.style.backgroundColor = mark.style.borderColor = this.colours.get(item.joined) ?? "";
+  onSearchKey(event) {
+    if (event.key === "Enter") this.enter();
+    else if (event.key === "ArrowDown") {
+      event.preventDefault();
+      this.list.element.focus();
+    }
+  }
+
+  /** Select the key that was entered, or else its first match as soon as there is one. */
+  async enter() {
+    const { text, table } = this;
+    const key = table.key.length === 1 ? [text] : text.split(/[,·]/).map((part) => part.trim());
+    // Unlike a search, this reads one partition. The API refuses a text that is no value of its column.
+    const isKey =
+      !this.isShort && text && key.length === table.key.length && (await hasRows(table, joinKey(key)).catch(() => false));
+    if (text !== this.text || !this.element.isConnected) return;
+    this.entered = isKey ? null : text;
+    if (isKey) this.pickOnly({ key, joined: joinKey(key) });
+    else if (this.isSearched) this.show();
+    else this.load(text);
+  }
+
+  drawRow(item) {
+    const isChosen = this.chosen.includes(item.joined);
+    const mark = h("span", {
+      class: "mark",
+      "aria-hidden": "true",
+      title: isChosen ? "Remove from the chart" : "Add to the chart",
+    });
+    if (isChosen) mark.style.backgroundColor = mark.style.borderColor = this.colours.get(item.joined) ?? "";
+    const onclick = (event) => {
+      this.list.active = this.matches.indexOf(item);
+      if (event.target === mark || event.ctrlKey || event.metaKey || event.shiftKey) this.toggle(item);
+      else this.pickOnly(item);
+    };
     return h(
       "div",
-      {
-        class: "row",
-        role: "option",
-        "aria-selected": String(chosen),
-        onclick: (event) => {
-          this.list.active = this.matches.indexOf(item);
-          const add = event.target === mark || event.ctrlKey || event.metaKey || event.shiftKey;
-          if (add) this.toggle(item);
-          else this.only(item);
-        },
-      },
+      { class: "row", role: "option", "aria-selected": String(isChosen), onclick },
       mark,
       h("span", { class: "name", title: keyLabel(item.key) }, keyLabel(item.key.slice(0, 1))),
-      h("span", { class: "rest" }, item.key.slice(1).join(" · ")),
+      h("span", { class: "rest" }, item.key.length > 1 ? keyLabel(item.key.slice(1)) : null),
     );
   }
 
-  key(event, index) {
-    const item = this.matches[index];
-    if (!item) return;
-    if (event.key === "Enter") this.only(item);
-    else if (event.key === " ") {
+  onListKey(event, item) {
+    if (item && event.key === "Enter") this.pickOnly(item);
+    else if (item && event.key === " ") {
       event.preventDefault();
       this.toggle(item);
     }
   }
 
-  only(item) {
+  pickOnly(item) {
     say(`${keyLabel(item.key)} shown`);
     this.element.dispatchEvent(new Event("picked", { bubbles: true }));
     this.onPick([item.joined]);
   }
 
-  toggle(item) {
-    const has = this.chosen.includes(item.joined);
-    if (!has && this.chosen.length >= this.most) {
-      const full = `At most ${this.most} ${this.noun} at a time: remove one first`;
-      say(full);
-      replace(this.count, full);
-      return;
-    }
-    this.onPick(has ? this.chosen.filter((key) => key !== item.joined) : [...this.chosen, item.joined]);
+  toggle({ joined }) {
+    if (this.chosen.includes(joined)) this.onPick(this.chosen.filter((key) => key !== joined));
+    else if (this.chosen.length < this.most) this.onPick([...this.chosen, joined]);
+    else refresh(this.count, `At most ${this.most} keys at a time: remove one first`);
   }
 
-  /** Mark the shown series; `colours` by joined key. */
+  /** Mark the shown keys; `colours` by joined key. */
   mark(chosen, colours) {
-    this.chosen = chosen;
-    this.colours = colours;
+    if (JSON.stringify(chosen) === JSON.stringify(this.chosen)) return;
+    Object.assign(this, { chosen, colours });
     this.list.redraw();
   }
 
   close() {
-    this.loading?.abort();
+    this.follower.stop();
+    this.emptyKeys.close();
+    this.paging?.abort();
     clearTimeout(this.typing);
     this.list.close();
   }

@@ -1,70 +1,93 @@
-// The URL contains the state of the view: /?view=views&table=t&key=a,b&span=6h. Handles back, forward, links and reloads.
+// The address has the whole state of the page: /?view=views&table=t&key=a,b&span=6h&zone=Europe/Berlin.
+// Handles back, forward, links and reloads. Only text that is still being typed is kept elsewhere, as a draft.
 
-const listeners = new Set();
+import { address } from "./api.js";
+import { h, replace } from "./dom.js";
+
 export const FIRST_VIEW = "views";
-// The empty text is a key too, such as the site of readings that have none.
-const MAY_BE_EMPTY = "key";
+// Servers and proxies refuse long addresses. So their parameters move to the fragment, which browsers do not send.
+const LONGEST_QUERY = 4000;
 
-/** @returns {{view: string, params: URLSearchParams}} the view in the URL */
+let listener = () => {};
+const notes = new Set();
+const drafts = new Map();
+
+export const currentAddress = () => location.pathname + location.search + location.hash;
+
+/** @returns {{view: string, params: URLSearchParams}} the view in the address */
 export function here() {
-  const params = new URLSearchParams(location.search);
+  const params = new URLSearchParams(`${location.search}&${location.hash.slice(1)}`);
   const view = params.get("view") ?? FIRST_VIEW;
   params.delete("view");
   return { view, params };
 }
 
-/** URL of a view; `values` are [name, value] pairs or an object, empty values are omitted. */
+/** The address of a view, in the current time zone unless `values` have one. Empty values are omitted, and lists repeated. */
 export function link(view, values = {}) {
-  const params = new URLSearchParams({ view });
-  const pairs = values instanceof URLSearchParams || Array.isArray(values) ? values : Object.entries(values);
-  for (const [name, value] of pairs) {
-    for (const one of Array.isArray(value) ? value : [value]) {
-      if (one !== null && one !== undefined && (one !== "" || name === MAY_BE_EMPTY)) params.append(name, one);
-    }
-  }
-  // Commas and colons are valid in a query string, and keep the URL readable.
-  return `/?${params.toString().replaceAll("%2C", ",").replaceAll("%3A", ":")}`;
+  const zone = "zone" in values ? values.zone : here().params.get("zone");
+  const whole = address("/", { view, ...values, zone });
+  return whole.length > LONGEST_QUERY ? whole.replace("&", "#") : whole;
 }
 
-/** URL of the current view with changed parameters; null removes one, a list repeats it. */
+/** Parameters as the `values` of a link. */
+export const valuesOf = (params) => Object.fromEntries([...params.keys()].map((name) => [name, params.getAll(name)]));
+
+/** The address of the current view with changed parameters; null removes one. */
 export function changed(changes) {
   const { view, params } = here();
-  for (const [name, value] of Object.entries(changes)) {
-    params.delete(name);
-    if (value === null || value === undefined || (value === "" && name !== MAY_BE_EMPTY)) continue;
-    for (const one of Array.isArray(value) ? value : [value]) params.append(name, one);
-  }
-  return link(view, params);
+  return link(view, { ...valuesOf(params), ...changes });
 }
 
-export function go(address) {
-  if (address === location.pathname + location.search) return;
-  history.pushState(null, "", address);
+export function go(target) {
+  if (target === currentAddress()) return;
+  history.pushState(null, "", target);
   notify();
 }
 
 /** Like `go`, but without a history entry: for defaults that the page selects. */
-export function settle(address) {
-  history.replaceState(null, "", address);
+export function settle(target) {
+  history.replaceState(null, "", target);
   notify();
 }
 
-export function startRouter(listener) {
-  listeners.add(listener);
+/** Say that the page does not show what the address asks for. The note stays until the address changes. */
+export function note(text) {
+  if (notes.has(text)) return;
+  notes.add(text);
+  document.getElementById("notes").append(h("li", {}, text));
+}
+
+/** The result of `parse` for a parameter; null if it is absent. If there is no result, a note says what was `expected`. */
+export function parameter(params, name, parse, expected) {
+  if (!params.has(name)) return null;
+  const value = parse(params.get(name)) ?? null;
+  if (value === null) note(`The page ignores ${name}=${params.get(name).slice(0, 100)} in its address: that is not ${expected}.`);
+  return value;
+}
+
+/** The text that was typed into a field while the address had the value `base` for it; undefined if there is none. */
+export const draftOf = (field, base) => (drafts.get(field)?.base === base ? drafts.get(field).text : undefined);
+
+/** Keep typed text while other tabs are shown. Without a text, forget it. */
+export const keepDraft = (field, base, text) => drafts.set(field, { base, text });
+
+export function startRouter(onChange) {
+  listener = onChange;
   addEventListener("popstate", notify);
   document.addEventListener("click", (event) => {
     const anchor = event.target.closest?.("a[href]");
-    const plain = event.button === 0 && !event.metaKey && !event.ctrlKey && !event.shiftKey && !event.altKey;
-    if (!anchor || !plain || event.defaultPrevented || anchor.target || anchor.hasAttribute("download")) return;
+    const isPlain = event.button === 0 && !event.metaKey && !event.ctrlKey && !event.shiftKey && !event.altKey;
+    if (!anchor || !isPlain || event.defaultPrevented || anchor.target || anchor.hasAttribute("download")) return;
     const to = new URL(anchor.href);
-    if (to.origin !== location.origin || to.pathname !== "/" || to.hash) return;
+    if (to.origin !== location.origin || to.pathname !== "/") return;
     event.preventDefault();
-    go(to.pathname + to.search);
+    go(to.pathname + to.search + to.hash);
   });
   notify();
 }
 
-function notify() {
-  const at = here();
-  listeners.forEach((listener) => listener(at));
+export function notify() {
+  notes.clear();
+  replace(document.getElementById("notes"));
+  listener(here());
 }

@@ -12,12 +12,12 @@ export function loading(text) {
 /** Indicate loading after a short delay. Existing content stays visible. Call the returned function at the end. */
 export function waiting(body, text) {
   const timer = setTimeout(() => {
-    if (body.hasChildNodes()) body.classList.add("stale");
+    if (body.hasChildNodes()) body.classList.add("busy");
     else body.append(loading(text));
   }, WAIT_MS);
   return () => {
     clearTimeout(timer);
-    body.classList.remove("stale");
+    body.classList.remove("busy");
   };
 }
 

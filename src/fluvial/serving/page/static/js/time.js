@@ -51,7 +51,8 @@ export function parseInstant(text, locate = (ms) => ms) {
   if (!parts) return null;
   const offset = !parts[3] || /^(z|utc)$/i.test(parts[3]) ? "Z" : parts[3];
   const ms = Date.parse(`${parts[1]}T${parts[2] ?? "00:00"}${offset}`);
-  if (Number.isNaN(ms)) return null;
+  // Browsers take 31 February for a day in March.
+  if (Number.isNaN(ms) || !new Date(parts[1]).toISOString().startsWith(parts[1])) return null;
   return parts[3] ? ms : locate(ms);
 }
 

@@ -39,6 +39,10 @@ export class VirtualList {
     else this.draw();
   }
 
+  get visibleItems() {
+    return [...this.drawn.keys()];
+  }
+
   /** Redraw all rows after a change of their appearance. */
   redraw() {
     this.drawn.clear();

@@ -1,5 +1,7 @@
 // Converts the columns of some series to aligned arrays for a chart. Pure functions.
 
+import { toNumber } from "../values.js";
+
 // A line is interrupted where the distance between two rows is more than so many times the usual one.
 const GAP_FACTOR = 2;
 
@@ -32,7 +34,7 @@ function align(series, x, names, gaps) {
     if (firstEarly === x.length && !columns.final[j]) firstEarly = i;
   }
   // Only null interrupts a line. The times of other series are undefined.
-  const valuesOf = (name) => Array.from(row, (j, i) => (j >= 0 ? columns[name][j] : gaps.has(x[i]) ? null : undefined));
+  const valuesOf = (name) => Array.from(row, (j, i) => (j >= 0 ? toNumber(columns[name][j]) : gaps.has(x[i]) ? null : undefined));
   return { ...series, row, firstEarly, values: new Map(names.map((name) => [name, valuesOf(name)])) };
 }
 

@@ -48,9 +48,8 @@ export class ChartStack {
     const fit = (width) => this.align(width);
     const measures = panels.filter(({ isCount }) => !isCount).length;
     this.charts = panels.map((panel, i) => {
-      // The last of many charts is below the screen, and a box of limited height has room for one.
-      const visibleCharts = this.maxHeight === Infinity ? 3 : 1;
-      const timeLabels = i === panels.length - 1 || (i === 0 && panels.length > visibleCharts);
+      // The last of many charts is below the screen.
+      const timeLabels = i === panels.length - 1 || (i === 0 && panels.length > 3);
       const height = panel.isCount && measures ? COUNT_HEIGHT : HEIGHTS[Math.min(measures || panels.length, HEIGHTS.length) - 1];
       const plot = new Plot({
         label: `Chart of ${[panel.subject, ...panel.columns.map(({ name }) => name)].filter(Boolean).join(", ")}. Arrow keys move the cursor, shift and arrows the range, plus and minus zoom.`,

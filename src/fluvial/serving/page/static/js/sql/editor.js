@@ -36,7 +36,7 @@ function typeOverSelection({ inputType, data }, view) {
 }
 
 export class Editor {
-  constructor(host, onRun) {
+  constructor(host, { onRun, onEdit }) {
     const run = () => {
       onRun();
       return true;
@@ -62,7 +62,11 @@ export class Editor {
         EditorView.domEventHandlers({ beforeinput: typeOverSelection }),
         EditorView.lineWrapping,
         EditorView.contentAttributes.of({ "aria-label": "Statement" }),
-        EditorView.updateListener.of(({ docChanged }) => docChanged && this.clearError()),
+        EditorView.updateListener.of(({ docChanged }) => {
+          if (!docChanged) return;
+          this.clearError();
+          onEdit();
+        }),
       ],
     });
   }

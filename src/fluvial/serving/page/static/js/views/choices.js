@@ -15,7 +15,7 @@ export const tableLink = (table, values = {}) => link("views", { table: table.na
 
 export function tableChoice(known, table) {
   const listed = [...known.values()].filter((one) => one.isDeclared || one === table);
-  return select("View", "table", table?.name ?? "", [...(table ? [] : [["", "–"]]), ...listed.map(({ name }) => [name, name])], (name) => go(tableLink(known.get(name))));
+  return select("View", "table", table?.name ?? "", [...(table ? [] : [["", "–"]]), ...listed.map(({ name }) => [name, name])], (name) => go(link("views", { table: name })));
 }
 
 /** `columns` are those that can be drawn. */

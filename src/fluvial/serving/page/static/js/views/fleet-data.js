@@ -1,15 +1,16 @@
 // The newest row of every series of a view.
 
 import { getJson, queryRows } from "../api.js";
-import { joinKey } from "../keys.js";
-import { timeOf } from "../tables.js";
+import { batchesOf, joinKey, keyOfRow } from "../keys.js";
+import { endOfRow, timeOf } from "../tables.js";
 import { HOUR, millis, rfc3339 } from "../time.js";
+import { compareValues } from "../values.js";
 
 const MOST_SERIES = 20_000;
 // The catalogue only knows the hour of a series' newest window, so all windows of that hour are read.
 const MOST_ROWS = 200_000;
 const CATALOGUE_PAGE = 5000;
-const [KEYS_PER_REQUEST, CHARACTERS_PER_REQUEST, CONCURRENT_REQUESTS] = [200, 6000, 4];
+const CONCURRENT_REQUESTS = 4;
 
 /**
  * @returns {{devices, isComplete: boolean}} Each device is {key, joined, row, seen}. `seen` is the time of its latest event, or
@@ -25,11 +26,11 @@ export async function loadFleet(table, prefix, onProgress, signal) {
   const devices = new Map();
   const work = async () => {
     for (let request = requests.pop(); request; request = requests.pop()) {
-      for (const row of (await queryRows(request, signal, Infinity)).rows) {
-        const key = table.key.map((name) => String(row[name] ?? "(null)"));
+      for (const row of await queryRows(request, signal, Infinity)) {
+        const key = keyOfRow(table, row);
         const time = timeOf(row[table.time]);
         if (time === null) continue;
-        const seen = table.step_ms ? Math.min(time + table.step_ms, Date.now()) : time;
+        const seen = table.step_ms ? Math.min(endOfRow(table, time), Date.now()) : time;
         devices.set(joinKey(key), { key, joined: joinKey(key), row, seen });
       }
       onProgress(devices.size, entries.length);
@@ -42,34 +43,16 @@ export async function loadFleet(table, prefix, onProgress, signal) {
 async function listSeries(table, prefix, most, signal) {
   let [entries, cursor] = [[], null];
   do {
-    const page = await getJson("/v1/series", { table: table.name, prefix, limit: Math.min(CATALOGUE_PAGE, most - entries.length), cursor }, signal);
+    const page = await getJson("/v1/series", { table: table.name, prefix: joinKey([prefix]), limit: Math.min(CATALOGUE_PAGE, most - entries.length), cursor }, signal);
     [entries, cursor] = [entries.concat(page.series), page.next];
   } while (cursor && entries.length < most);
   return { entries: entries.filter((entry) => entry.last_seen || !table.step_ms), isComplete: !cursor };
 }
 
-/** Divide keys so that each request stays within the API's limits. */
-export function batchesOf(keys) {
-  const batches = [];
-  let characters = Infinity;
-  for (const key of keys) {
-    const length = encodeURIComponent(key).length;
-    if (characters + length > CHARACTERS_PER_REQUEST || batches.at(-1).length === KEYS_PER_REQUEST) {
-      batches.push([]);
-      characters = 0;
-    }
-    batches.at(-1).push(key);
-    characters += length;
-  }
-  return batches;
-}
-
-const texts = new Intl.Collator("en", { numeric: true });
-
-/** Sort by `valueOf`, and equal ones by their keys. Missing values come last in both directions. */
-export function sortDevices(devices, valueOf, isDescending) {
-  const compare = (a, b) => (typeof a === "string" ? texts.compare(a, b) : a - b || 0);
+/** Sort by `valueOf`, whose values have a type, and equal ones by their keys. Missing values come last in both directions. */
+export function sortDevices(devices, valueOf, { type, isDescending }) {
   const entries = devices.map((device) => ({ device, value: valueOf(device) ?? null }));
-  entries.sort((a, b) => (a.value === null) - (b.value === null) || (a.value !== null && (isDescending ? -1 : 1) * compare(a.value, b.value)) || texts.compare(a.device.joined, b.device.joined));
+  const compare = (a, b) => (a === null || b === null ? (a === null) - (b === null) : (isDescending ? -1 : 1) * compareValues(a, b, type));
+  entries.sort((a, b) => compare(a.value, b.value) || compareValues(a.device.joined, b.device.joined));
   return entries.map(({ device }) => device);
 }

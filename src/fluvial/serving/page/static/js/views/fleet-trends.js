@@ -2,11 +2,10 @@
 
 import { queryColumns } from "../api.js";
 import { defaultColumns, mainColumn } from "../chart/panels.js";
-import { joinKey } from "../keys.js";
+import { batchesOf, joinKey } from "../keys.js";
 import { sparkline } from "../spark.js";
 import { timeOf } from "../tables.js";
 import { duration, rfc3339 } from "../time.js";
-import { batchesOf } from "./fleet-data.js";
 import { numbersOf } from "./view-rows.js";
 
 const WINDOWS = 48;
@@ -19,23 +18,28 @@ export function historyOf(table, known) {
 }
 
 /** The trends of the first chart of `history` up to `to`: {title(), read(keys, signal), draw(joined)}; null without a chart. */
-export function trendsOf(history, to) {
+export function trendsOf(history, to, earlier) {
   const columns = history ? defaultColumns(numbersOf(history)) : [];
   if (!columns.length) return null;
   const { name, role } = mainColumn(columns);
   const from = to - WINDOWS * history.step_ms;
-  const points = new Map();
+  // The `earlier` trends stay on screen until these are read.
+  const points = earlier?.points ?? new Map();
+  const readKeys = new Set();
   // The charts begin with the first row, if all are newer than the range.
-  let first = to - history.step_ms;
+  let first = Math.max(from, earlier?.first() ?? to - history.step_ms);
   return {
+    points,
+    first: () => first,
     title: () => `${name}, ${duration(Math.ceil((to - first) / history.step_ms) * history.step_ms)}`,
     async read(keys, signal) {
-      for (const key of batchesOf(keys.filter((joined) => !points.has(joined)))) {
+      for (const key of batchesOf(keys.filter((joined) => !readKeys.has(joined)))) {
         const { series } = await queryColumns({ table: history.name, key, from: rfc3339(from), to: rfc3339(to + 1), order: "oldest", columns: `${history.time},${name}` }, signal);
         for (const one of series) points.set(joinKey(one.key), one.columns[history.time].map((time, row) => [timeOf(time), one.columns[name][row]]));
+        for (const joined of key) readKeys.add(joined);
         first = Math.min(first, ...series.map((one) => timeOf(one.columns[history.time][0]) ?? to));
       }
     },
-    draw: (joined) => sparkline(points.get(joined) ?? [], { from: first, to, step: history.step_ms, base: role === "count" ? 0 : undefined, width: 120, height: 22 }),
+    draw: (joined) => sparkline(points.get(joined)?.filter(([time]) => time >= first) ?? [], { from: first, to, step: history.step_ms, base: role === "count" ? 0 : undefined, width: 120, height: 22 }),
   };
 }

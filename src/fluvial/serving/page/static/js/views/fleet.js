@@ -4,13 +4,15 @@ import { Problem } from "../api.js";
 import { cell, columnHead, dataTable, sortingHead } from "../cells.js";
 import { entitle, h, refresh, replace } from "../dom.js";
 import { save, spreadsheetCsv } from "../export.js";
+import { Follower } from "../follower.js";
 import { integer, plural } from "../format.js";
 import { keyLabel } from "../keys.js";
-import { changed, go, link, settle } from "../router.js";
+import { changed, go, link, parameter, settle } from "../router.js";
 import { quoteName } from "../sql/words.js";
-import { empty, failed, loading } from "../states.js";
+import { empty, failed } from "../states.js";
 import { declaration, fleetViews, tableNamed, tables } from "../tables.js";
 import { MINUTE, duration, instant, parseSpan, rfc3339, spanLabel, zone } from "../time.js";
+import { followZone } from "../zone-choice.js";
 import { loadFleet, sortDevices } from "./fleet-data.js";
 import { historyOf, trendsOf } from "./fleet-trends.js";
 import { select } from "./choices.js";
@@ -23,84 +25,90 @@ export const mount = (root) => new FleetView(root);
 const PAGE = 50;
 const SILENCES = ["1m", "5m", "15m", "1h", "6h", "24h", "7d", "30d", "90d"];
 // Larger fleets are only read again on request.
-const [RELOAD_MS, RELOADED_DEVICES] = [30_000, 2000];
-const TYPING_MS = 200;
+const MOST_FOLLOWED_DEVICES = 2000;
+const PAUSE_MS = 5000;
 // No column can have this name.
 const SEEN = ":seen";
 
 class FleetView {
   constructor(root) {
-    this.head = h("header", { class: "viewhead" }, h("h1", {}, title));
+    this.heading = h("div", { class: "heading" }, h("h1", {}, title));
     this.controls = h("div", { class: "toolbar" });
+    this.list = h("div");
     this.body = h("div", { class: "viewbody" });
-    const find = () => settle(changed({ find: this.search.value, page: null }));
-    const type = () => {
-      clearTimeout(this.typing);
-      this.typing = setTimeout(find, TYPING_MS);
-    };
-    this.search = h("input", { type: "search", placeholder: "Find", "aria-label": "Find devices", autocomplete: "off", spellcheck: "false", oninput: type });
-    const downloads = h("span", { class: "group" }, h("span", { class: "label" }, "Download"), h("button", { type: "button", onclick: () => this.download() }, "CSV"));
-    this.foot = h("footer", { class: "taken", hidden: true }, downloads, h("button", { type: "button", onclick: () => this.read() }, "Read again"));
-    replace(root, h("div", { class: "page" }, this.head, h("div", { class: "toolbar fleetbar" }, this.search, this.controls), this.body, this.foot));
+    this.follower = new Follower(this.body);
+    const oninput = () => settle(changed({ find: this.search.value, page: null }));
+    this.search = h("input", { type: "search", placeholder: "Find", "aria-label": "Find devices", autocomplete: "off", spellcheck: "false", oninput });
+    const csv = h("button", { type: "button", onclick: () => this.download() }, "CSV");
+    this.foot = h("footer", { class: "taken" }, h("span", { class: "group" }, h("span", { class: "label" }, "Download"), csv));
+    const head = h("header", { class: "viewhead" }, h("div", { class: "titleline" }, this.heading, this.follower.mark));
+    const toolbar = h("div", { class: "toolbar fleetbar" }, this.search, this.controls);
+    replace(root, h("div", { class: "page" }, head, toolbar, this.follower.notice, this.body));
   }
 
   update(params) {
     this.params = params;
-    if (document.activeElement !== this.search) this.search.value = params.get("find") ?? "";
-    // Of a fleet that is too large for the page, only keys that begin with the search text are read.
     const find = params.get("find") ?? "";
+    if (document.activeElement !== this.search) this.search.value = find;
     const { fleet } = this;
-    if (fleet?.name === params.get("table") && (fleet.isComplete ? find.startsWith(fleet.prefix) : find === fleet.prefix)) this.show();
-    else this.read(fleet?.name === params.get("table") ? find : "");
+    if (params.get("table") !== this.name) this.follow("");
+    // Of a fleet that is too large for the page, only keys that begin with the search text are read.
+    else if (fleet && (fleet.isComplete ? find.startsWith(fleet.prefix) : find === fleet.prefix)) this.show();
+    else if (fleet) this.follow(find);
   }
 
-  async read(prefix = this.fleet?.prefix ?? "") {
-    this.asking?.abort();
-    clearTimeout(this.reloading);
-    this.asking = new AbortController();
-    const { signal } = this.asking;
-    const name = this.params.get("table");
-    if (this.fleet?.name !== name) this.showState(loading("Loading devices"));
-    try {
-      this.known = await tables();
-      this.choices = fleetViews((await declaration()).views).filter((view) => this.known.has(view.name));
-      if (signal.aborted) return;
-      if (name === null && this.choices.length) settle(changed({ table: this.choices[0].name }));
-      else if (name === null) this.showState(empty("No fleet", "No view has one row for each key, and a time. Declare one, such as SELECT device, max(event_time) AS seen FROM readings GROUP BY device."));
-      else await this.readTable(await tableNamed(name), prefix, signal);
-    } catch (problem) {
-      if (!signal.aborted) this.showState(failed(problem, () => this.read()));
-    }
-  }
-
-  async readTable(table, prefix, signal) {
-    if (!table.series) throw new Problem(0, "No fleet", `${table.name} has neither one row for each key nor a regular time.`, "Choose another view.");
-    const onProgress = (done, all) => this.fleet || replace(this.body, h("div", { class: "state" }, `Loading devices: ${integer(done)} of ${integer(all)}`));
-    const { devices, isComplete } = await loadFleet(table, prefix, onProgress, signal);
-    if (signal.aborted) return;
-    const newest = devices.reduce((time, { seen }) => Math.max(time, seen), -Infinity);
-    const history = historyOf(table, this.known);
-    this.fleet = { name: table.name, table, prefix, devices, isComplete, newest, history, trends: devices.length ? trendsOf(history, newest) : null };
-    if (devices.length <= RELOADED_DEVICES) this.reloadLater();
-    this.update(this.params);
-  }
-
-  reloadLater() {
-    this.reloading = setTimeout(() => (document.hidden ? this.reloadLater() : this.read()), RELOAD_MS);
-  }
-
-  showState(element) {
+  follow(prefix) {
+    this.name = this.params.get("table");
     this.fleet = null;
-    this.foot.hidden = true;
-    replace(this.body, element);
+    this.follower.follow({
+      loading: "Loading devices",
+      pauseMs: PAUSE_MS,
+      read: (signal) => this.read(prefix, signal),
+      show: (fleet) => this.useFleet(fleet),
+      repeats: ({ devices = [] }) => devices.length <= MOST_FOLLOWED_DEVICES,
+      fail: (problem) => {
+        this.fleet = null;
+        replace(this.body, failed(problem, () => this.follower.readNow()));
+      },
+    });
+  }
+
+  async read(prefix, signal) {
+    const { name } = this;
+    const table = name === null ? null : await tableNamed(name);
+    const [known, { views }] = await Promise.all([tables(), declaration()]);
+    signal.throwIfAborted();
+    const choices = fleetViews(views).map((view) => view.name).filter((one) => known.has(one));
+    if (!table) return { choices };
+    if (!table.series) throw new Problem(400, "No fleet", `${name} has neither one row for each key nor a regular time.`, "Choose another view.");
+    followZone(table.zone);
+    const onProgress = (done, all) => {
+      if (!this.fleet && !signal.aborted) replace(this.body, h("div", { class: "state" }, `Loading devices: ${integer(done)} of ${integer(all)}`));
+    };
+    // Devices become silent while nothing else changes.
+    const minute = Math.floor(Date.now() / MINUTE);
+    return { choices, table, prefix, minute, history: historyOf(table, known), ...(await loadFleet(table, prefix, onProgress, signal)) };
+  }
+
+  useFleet(fleet) {
+    const { table, choices, devices, history } = fleet;
+    if (table) {
+      const newest = devices.reduce((time, { seen }) => Math.max(time, seen), -Infinity);
+      this.fleet = { ...fleet, newest, trends: devices.length ? trendsOf(history, newest, this.fleet?.trends) : null };
+      this.update(this.params);
+    } else if (choices.length) settle(changed({ table: choices[0] }));
+    else {
+      const example = h("code", {}, "SELECT device, max(event_time) AS seen FROM readings GROUP BY device");
+      replace(this.body, empty("No fleet", "No view has one row for each key, and a time. Declare one, such as:", example));
+    }
   }
 
   /** Times of silence to choose from. A window only shows that a device was active at some time within it. */
   silenceChoice() {
     const least = 2 * (this.fleet.table.step_ms ?? 0);
     const options = SILENCES.filter((text, i) => parseSpan(text) >= least || i === SILENCES.length - 1);
-    const asked = this.params.get("silent");
-    return { options, text: options.includes(asked) ? asked : options.find((text) => parseSpan(text) >= 15 * MINUTE) };
+    const asked = parameter(this.params, "silent", (text) => options.find((one) => one === text), `one of ${options.join(", ")}`);
+    return { options, text: asked ?? options.find((text) => parseSpan(text) >= 15 * MINUTE) };
   }
 
   async show() {
@@ -115,18 +123,25 @@ class FleetView {
     const find = (params.get("find") ?? "").toLowerCase();
     const textsOf = ({ joined, key, row }) => [joined, ...key, ...this.columns.filter(({ type }) => type === "text").map(({ name }) => String(row[name] ?? ""))];
     const matches = find ? devices.filter((device) => textsOf(device).some((text) => text.toLowerCase().includes(find))) : devices;
-    this.sort = (params.get("sort") ?? this.fields[0] ?? SEEN).replace(/^-/, "");
-    this.isDescending = params.get("sort")?.startsWith("-") ?? false;
-    this.listed = sortDevices(params.has("only") ? matches.filter(this.isSilent) : matches, (device) => (this.sort === SEEN ? device.seen : device.row[this.sort]), this.isDescending);
+    const sortable = [...columnsOf(table), { name: SEEN, type: "number" }];
+    const findColumn = (text) => sortable.find(({ name }) => name === text.replace(/^-/, ""));
+    const sorted = parameter(params, "sort", findColumn, `a column of ${table.name}`) ?? findColumn(this.fields[0] ?? SEEN);
+    this.sort = sorted.name;
+    this.isDescending = params.get("sort") === `-${sorted.name}`;
+    const valueOf = (device) => (this.sort === SEEN ? device.seen : device.row[this.sort]);
+    const listed = params.has("only") ? matches.filter(this.isSilent) : matches;
+    this.listed = sortDevices(listed, valueOf, { type: sorted.type, isDescending: this.isDescending });
     this.showHead(silence, matches);
-    this.foot.hidden = !devices.length;
+    replace(this.body, this.list, devices.length ? this.foot : null);
     const pages = Math.max(1, Math.ceil(this.listed.length / PAGE));
     const page = Math.min(pages, Math.max(1, Number.parseInt(params.get("page"), 10) || 1));
     const shown = this.listed.slice((page - 1) * PAGE, page * PAGE);
-    const draw = () => refresh(this.body, this.notes(), shown.length ? [this.table(shown), this.pager(page, pages, silence)] : this.nothing());
+    const draw = () => refresh(this.list, this.notes(), shown.length ? [this.table(shown), this.pager(page, pages, silence)] : this.nothing());
     draw();
     // The values are correct without their trends.
-    await fleet.trends?.read(shown.map(({ joined }) => joined), this.asking.signal).catch(() => null);
+    this.readingTrends?.abort();
+    this.readingTrends = new AbortController();
+    await fleet.trends?.read(shown.map(({ joined }) => joined), this.readingTrends.signal).catch(() => null);
     if (this.params === params && this.fleet === fleet) draw();
   }
 
@@ -135,12 +150,9 @@ class FleetView {
     const silent = matches.filter(this.isSilent).length;
     const summary = this.isStale ? `all silent${silent ? `, ${integer(silent)} stopped earlier` : ""}` : `${integer(silent)} silent`;
     entitle(`Fleet: ${table.name}`);
-    refresh(this.head, h("div", { class: "titleline" }, h("h1", {}, title, h("small", {}, plural(matches.length, "series", "series"))), h("span", { class: `tag ${silent || this.isStale ? "bad" : ""}`, role: "status" }, summary)));
-    const names = [...new Set([...this.choices.map(({ name }) => name), table.name])];
-    const controlState = JSON.stringify([table.name, silence.text, this.params.has("only"), this.isStale]);
-    if (controlState === this.controlState) return;
-    this.controlState = controlState;
-    replace(
+    refresh(this.heading, h("h1", {}, title, h("small", {}, plural(matches.length, "series", "series"))), h("span", { class: `tag ${silent || this.isStale ? "bad" : ""}`, role: "status" }, summary));
+    const names = [...new Set([...this.fleet.choices, table.name])];
+    refresh(
       this.controls,
       select("View", "table", table.name, names.map((name) => [name, name]), (name) => go(link("fleet", { table: name }))),
       select("Silent after", "silent", silence.text, silence.options.map((text) => [text, spanLabel(text)])),
@@ -170,7 +182,7 @@ class FleetView {
       return h(
         "tr",
         { class: this.isSilent(device) ? "silent" : null },
-        key.map((part, i) => (i ? cell(part) : h("th", { scope: "row", class: "text" }, h("a", { href: chart }, keyLabel([part]))))),
+        key.map((part, i) => (i ? cell(row[table.key[i]]) : h("th", { scope: "row", class: "text" }, h("a", { href: chart }, keyLabel([part]))))),
         this.columns.map((column) => rowCell(row, column)),
         h("td", { class: "time" }, instant(seen - (seen % 1000)), this.isSilent(device) ? h("span", { class: "tag bad" }, this.isStale ? `stopped ${behind} earlier` : `silent for ${behind}`) : null),
         trends ? h("td", { class: "trend" }, trends.draw(joined)) : null,
@@ -187,7 +199,7 @@ class FleetView {
 
   nothing() {
     const { table, devices, prefix } = this.fleet;
-    if (!devices.length && !prefix) return empty("No devices yet", `${table.name} has no rows. Publish events, and start the services:`, h("code", {}, "fluvial run"));
+    if (!devices.length && !prefix) return empty("No devices yet", `The devices of ${table.name} appear here as soon as events arrive, while this runs:`, h("code", {}, "fluvial run"));
     const noneSilent = this.isStale ? "No device stopped earlier" : "No silent devices";
     return empty(this.params.has("only") ? noneSilent : "No such device", "No series matches.", h("a", { class: "button", href: changed({ find: null, only: null }) }, "Show all"));
   }
@@ -199,8 +211,7 @@ class FleetView {
   }
 
   unmount() {
-    this.asking?.abort();
-    clearTimeout(this.reloading);
-    clearTimeout(this.typing);
+    this.follower.stop();
+    this.readingTrends?.abort();
   }
 }

@@ -3,7 +3,7 @@
 import { h } from "../dom.js";
 import { integer } from "../format.js";
 
-const OUTCOMES = [["aggregated", "Used"], ["duplicates", "Duplicates"], ["dead_lettered", "Dead letters"], ["marks", "Marks"]];
+const OUTCOMES = [["aggregated", "Used"], ["duplicates", "Duplicates"], ["dead_lettered", "Rejected"], ["marks", "Marks"]];
 const FILTERED = ["filtered", "Filtered out"];
 
 export function ledgerTable(view) {

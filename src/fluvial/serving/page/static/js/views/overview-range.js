@@ -1,7 +1,8 @@
 // The time range that the overview of a view covers.
 
 import { rangeOf } from "../range.js";
-import { HOUR, millis } from "../time.js";
+import { endOfRow, hasLocalTimes } from "../tables.js";
+import { HOUR, fromWall, millis } from "../time.js";
 
 const SPANS = ["24h", "7d", "30d", "all"];
 // A view by time grows, so reading all of its history would take longer each day.
@@ -13,8 +14,11 @@ const DEFAULT_SPAN = "7d";
  */
 export function overviewRange(table, params, series) {
   const asked = table.time ? rangeOf(params, DEFAULT_SPAN) : {};
-  const hoursOf = (name) => series.map((one) => millis(one[name])).filter((ms) => !Number.isNaN(ms));
-  const [first, end] = [Math.min(...hoursOf("first_seen")), Math.max(...hoursOf("last_seen")) + HOUR];
+  // The catalogue has local times as if they were UTC.
+  const locate = (ms) => (hasLocalTimes(table) ? fromWall(ms) : ms);
+  const hoursOf = (name) => series.map((one) => millis(one[name])).filter((ms) => !Number.isNaN(ms)).map(locate);
+  const [first, last] = [Math.min(...hoursOf("first_seen")), Math.max(...hoursOf("last_seen"))];
+  const end = first <= last ? Math.max(last + HOUR, endOfRow(table, last)) : -Infinity;
   const presets = first < end ? SPANS : ["all"];
   if (asked.from !== undefined) return { range: asked, controls: { range: asked, shown: asked, presets } };
   // One clock that is far ahead must not hide the rows of all other keys.

@@ -1,10 +1,10 @@
 // A chart that fits the result of a statement: lines over time, or a bar per row.
 
-import { cellText, isNumeric } from "../cells.js";
 import { h } from "../dom.js";
 import { plural } from "../format.js";
-import { joinKey, keyLabel } from "../keys.js";
-import { fromWall, millis, parseInstant } from "../time.js";
+import { joinKey, keyLabel, keyPart } from "../keys.js";
+import { timeOf } from "../tables.js";
+import { isNumeric, toNumber, valueText } from "../values.js";
 
 const MOST_COLUMNS = 4;
 export const [MOST_SERIES, MOST_BARS] = [8, 40];
@@ -22,9 +22,8 @@ export function timeSeriesOf({ columns, rows }, { step, mostColumns = MOST_COLUM
   if (time === undefined || !numbers.length) return null;
   const keys = positionsOf(columns, (type) => type === "text" || type === "boolean");
   const [final] = positionsOf(columns, (type) => type === "final");
-  const timeOf = (row) => (columns[time].type === "date" ? (parseInstant(row[time], fromWall) ?? NaN) : millis(row[time]));
-  const timed = rows.map((row) => ({ at: timeOf(row), row })).filter(({ at }) => !Number.isNaN(at));
-  const groups = [...Map.groupBy(timed, ({ row }) => joinKey(keys.map((i) => String(row[i]))))];
+  const timed = rows.map((row) => ({ at: timeOf(row[time]), row })).filter(({ at }) => at !== null);
+  const groups = [...Map.groupBy(timed, ({ row }) => joinKey(keys.map((i) => keyPart(row[i]))))];
   const hasRepeats = groups.some(([, group]) => new Set(group.map(({ at }) => at)).size < group.length);
   if (hasRepeats || groups.every(([, group]) => group.length < 2)) return null;
   // A result can have a name twice.
@@ -32,12 +31,12 @@ export function timeSeriesOf({ columns, rows }, { step, mostColumns = MOST_COLUM
   const series = groups.slice(0, MOST_SERIES).map(([joined, group]) => {
     group.sort((a, b) => a.at - b.at);
     const values = named.map(({ position, name }) => [` ${name}`, group.map(({ row }) => row[position])]);
-    return { joined, key: keys.map((i) => String(group[0].row[i])), columns: { time: group.map(({ at }) => at), final: group.map(({ row }) => row[final] !== false), ...Object.fromEntries(values) } };
+    return { joined, key: keys.map((i) => keyPart(group[0].row[i])), columns: { time: group.map(({ at }) => at), final: group.map(({ row }) => row[final] !== false), ...Object.fromEntries(values) } };
   });
   const [from, to] = [Math.min(...series.map((one) => one.columns.time[0])), Math.max(...series.map((one) => one.columns.time.at(-1)))];
   // The space before each name keeps it apart from "time" and "final".
   const drawn = named.map(({ position, name }) => ({ role: "other", ...columns[position], name: ` ${name}` }));
-  return from < to ? { step, labels: keys.map((i) => columns[i].name), series, columns: drawn, from, to, omitted: groups.length - series.length } : null;
+  return from < to ? { step, hasDates: columns[time].type === "date", labels: keys.map((i) => columns[i].name), series, columns: drawn, from, to, omitted: groups.length - series.length } : null;
 }
 
 /**
@@ -48,14 +47,14 @@ export function barsOf({ columns, rows }, describePart = (count) => `the first $
   const value = positionsOf(columns, isNumeric).find((i) => i > 0);
   if (value === undefined || rows.length < 2) return null;
   const shown = rows.slice(0, MOST_BARS);
-  const values = shown.map((row) => row[value] ?? 0);
+  const values = shown.map((row) => toNumber(row[value]) ?? 0);
   const [low, high] = [Math.min(0, ...values), Math.max(0, ...values)];
   const share = (length) => `${(100 * length) / (high - low || 1)}%`;
   const bars = shown.map((row, i) => {
     const bar = h("span", { class: "bar" });
     Object.assign(bar.style, { marginLeft: share(Math.min(0, values[i]) - low), width: share(Math.abs(values[i])) });
-    const label = keyLabel(columns.slice(0, value).map(({ type }, position) => cellText(row[position], type)));
-    return [h("span", { class: "name", title: label }, label), h("span", { class: "track" }, bar), h("span", { class: "n" }, cellText(row[value], columns[value].type))];
+    const label = keyLabel(columns.slice(0, value).map((column, position) => valueText(row[position], column)));
+    return [h("span", { class: "name", title: label }, label), h("span", { class: "track" }, bar), h("span", { class: "n" }, valueText(row[value], columns[value]))];
   });
   const note = rows.length > MOST_BARS ? h("span", { class: "unit" }, describePart(MOST_BARS)) : null;
   return h("figure", { class: "panel" }, h("figcaption", {}, h("span", { class: "title" }, columns[value].name, note)), h("div", { class: "bars" }, bars));

@@ -1,11 +1,11 @@
 // Beside the editor: the tables with their columns, and earlier statements.
 
-import { h, replace } from "../dom.js";
+import { h, refresh, replace } from "../dom.js";
 import { drawer } from "../drawer.js";
+import { Follower } from "../follower.js";
 import { link } from "../router.js";
 import { clearHistory, readHistory } from "../sql/history.js";
 import { quoteName } from "../sql/words.js";
-import { failed } from "../states.js";
 import { declaration, tables } from "../tables.js";
 
 const shortType = (type) => type.toLowerCase().replace(" with time zone", "tz");
@@ -31,35 +31,40 @@ function describeStoredTable(table) {
   };
 }
 
+async function readTables() {
+  const [known, { stored_tables: stored }] = await Promise.all([tables(), declaration()]);
+  const declared = [...[...known.values()].filter(({ isDeclared }) => isDeclared).map(describeTable), ...stored.map(describeStoredTable)];
+  return declared.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+}
+
 function tableEntry({ name, columns, example }) {
   const items = columns.map((column) => h("li", {}, h("span", { class: "name" }, column.name), h("span", { class: "unit" }, column.type)));
   return h("details", {}, h("summary", {}, name), h("ul", {}, items), h("a", { href: link("sql", { sql: example }) }, "Show some rows"));
 }
 
 export class SqlSidebar {
-  /** `onTables(tables)` is called when they are loaded, and `onRecall(sql)` when an earlier statement is chosen. */
+  /** `onTables(tables)` is called whenever they change, and `onRecall(sql)` when an earlier statement is chosen. */
   constructor({ onTables, onRecall }) {
     this.onTables = onTables;
     this.onRecall = onRecall;
     this.schema = h("div", { class: "schema" });
     this.history = h("div", { class: "history" });
     this.element = drawer("Tables, views and history", h("div", { class: "side" }, this.schema, this.history));
-    this.showTables();
+    this.follower = new Follower(this.schema);
+    this.follower.follow({ read: readTables, show: (declared) => this.showTables(declared) });
     this.showHistory();
   }
 
-  async showTables() {
-    try {
-      const declared = [...(await tables()).values()].filter(({ isDeclared }) => isDeclared).map(describeTable);
-      declared.push(...(await declaration()).stored_tables.map(describeStoredTable));
-      declared.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-      const groups = Map.groupBy(declared, ({ group }) => group);
-      const lists = ["Tables", "Views"].filter((title) => groups.has(title)).map((title) => h("section", {}, h("h2", {}, title), groups.get(title).map(tableEntry)));
-      replace(this.schema, lists, h("a", { href: link("sql", { sql: "SHOW TABLES" }) }, "List all that SQL can read"));
-      this.onTables(declared);
-    } catch (problem) {
-      replace(this.schema, failed(problem, () => this.showTables()));
-    }
+  showTables(declared) {
+    const groups = Map.groupBy(declared, ({ group }) => group);
+    const titles = ["Tables", "Views"].filter((title) => groups.has(title));
+    const lists = titles.map((title) => h("section", {}, h("h2", {}, title), groups.get(title).map(tableEntry)));
+    refresh(this.schema, lists, h("a", { href: link("sql", { sql: "SHOW TABLES" }) }, "List all that SQL can read"));
+    this.onTables(declared);
+  }
+
+  close() {
+    this.follower.stop();
   }
 
   showHistory() {

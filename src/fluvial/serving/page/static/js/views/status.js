@@ -3,19 +3,28 @@
 import { getJson } from "../api.js";
 import { columnHead, dataTable } from "../cells.js";
 import { h, refresh, replace } from "../dom.js";
+import { Follower } from "../follower.js";
 import { fixed, integer, plural, short } from "../format.js";
 import { link } from "../router.js";
-import { failed, loading } from "../states.js";
 import { declaration } from "../tables.js";
 import { clockTime, duration, instant, millis, zone } from "../time.js";
+import { deadLetterTable } from "./dead-letters.js";
 import { healthTag, rowsLink, tag, totalLag } from "./graph-node.js";
 import { Graph } from "./graph.js";
 import { ledgerTable } from "./ledger-table.js";
 
 export const title = "Status";
 export const isOffered = ({ graph }) => graph !== null;
-const EVERY_MS = 3000;
+const PAUSE_MS = 3000;
+const MOST_COUNTED_ALERTS = 1000;
+const ALERTS_WAIT_MS = 5000;
 const COST_TITLES = ["CPU now, %", "CPU seconds", "Changed rows", "Worker's data, MiB"];
+const FLOW_LEGEND =
+  "Along a dashed arrow, rows are regrouped by another key. " +
+  "Counts are those of the worker's last checkpoint, so they can be a little behind.";
+const LEDGER_LEGEND =
+  "Each record that was read from Kafka is counted once. Rejected ones are dead letters. A record counts as used even if a view " +
+  "has left it out and reported that in a dead letter. Marks are fluvial's own records, such as those that advance the time.";
 const PURPOSES = {
   kafka: "Holds the events",
   registry: "Holds the schemas of events",
@@ -26,79 +35,56 @@ const PURPOSES = {
 };
 
 export function mount(root) {
-  const head = h("header", { class: "viewhead" });
   const body = h("div", { class: "viewbody" });
-  replace(root, h("div", { class: "page wide" }, head, body));
-  const asking = new AbortController();
-  const summary = h("section");
-  const accounts = h("section");
+  const follower = new Follower(body);
+  const head = h("header", { class: "viewhead" }, h("div", { class: "titleline" }, h("h1", {}, title), follower.mark));
+  replace(root, h("div", { class: "page wide" }, head, follower.notice, body));
+  const [summary, letters, flow, accounts] = Array.from({ length: 4 }, () => h("section"));
   let graph = null;
-  let timer = null;
-  let last = null;
-  let failure = null;
 
-  async function look() {
-    clearTimeout(timer);
-    try {
-      if (!body.hasChildNodes()) replace(body, loading("Loading the status"));
-      const [view, declared] = await Promise.all([getJson("/v1/status", {}, asking.signal), declaration()]);
-      if (asking.signal.aborted) return;
-      if (!last) createSections(declared.graph ?? []);
-      last = view;
-      failure = null;
-      show(view);
-    } catch (problem) {
-      if (asking.signal.aborted) return;
-      fail(problem);
-      if (problem.status === 401) return;
+  function show({ status, nodes, firing }) {
+    replace(body, summary, letters, flow, accounts);
+    if (JSON.stringify(nodes) !== JSON.stringify(graph?.nodes)) {
+      graph?.close();
+      graph = new Graph(nodes);
+      replace(flow, h("h2", {}, "Data flow"), h("p", { class: "facts" }, FLOW_LEGEND), graph.element);
     }
-    // No requests while the page is in the background.
-    timer = setTimeout(() => (document.hidden ? document.addEventListener("visibilitychange", look, { once: true }) : look()), EVERY_MS);
-  }
-
-  /** Without a response, the last state stays on screen. An error of the API is shown once, not after each request. */
-  function fail(problem) {
-    if (last && !problem.status) {
-      mark(false, `No response; state of ${clockTime(millis(last.at))} ${zone()}`);
-      return;
-    }
-    last = null;
-    mark(false, `Failed at ${clockTime(Date.now())} ${zone()}, retrying`);
-    if (failure !== problem.message) replace(body, failed(problem, look));
-    failure = problem.message;
-  }
-
-  function mark(good, text) {
-    refresh(head, h("div", { class: "titleline" }, h("h1", {}, title), h("span", { class: good ? "live on" : "live off", role: "status" }, text)));
-  }
-
-  function createSections(nodes) {
-    graph?.close();
-    graph = new Graph(nodes);
-    const legend = h("p", { class: "facts" }, "Along a dashed arrow, rows are regrouped by another key. Counts are those of the worker's last checkpoint, so they can be a little behind.");
-    replace(body, summary, h("section", {}, h("h2", {}, "Data flow"), legend, graph.element), accounts);
-  }
-
-  function show(view) {
-    const seconds = view.seconds_since_last;
-    mark(true, `${clockTime(millis(view.at))} ${zone()}${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
-    refresh(summary, verdict(view), servers(view), viewStates(view));
-    const legend = h("p", { class: "facts" }, "Each record that was read from Kafka is counted once. Dead letters could not be processed, and are kept with the reason. Marks are fluvial's own records, such as those that advance the time.");
+    const seconds = status.seconds_since_last;
+    const rates = seconds ? `, with the rates of the last ${duration(seconds * 1000)}` : "";
+    const observed = h("p", { class: "facts observed" }, `Observed at ${clockTime(millis(status.at))} ${zone()}${rates}`);
+    refresh(summary, h("div", {}, verdict(status), alertCount(firing)), servers(status), observed, viewStates(status));
+    refresh(letters, deadLetterTable(status.inspection.dead_letter_reasons, nodes));
     // Each view repeats the ledger of its tables.
-    const ledger = h("details", {}, h("summary", {}, "Counts for each view"), ledgerTable(view));
-    refresh(accounts, storedTables(view, graph.nodes), h("section", {}, h("h2", {}, "What happened to the records"), legend, ledger));
-    graph.show(view);
+    const ledger = h("details", {}, h("summary", {}, "Counts for each view"), ledgerTable(status));
+    const records = h("section", {}, h("h2", {}, "What happened to the records"), h("p", { class: "facts" }, LEDGER_LEGEND), ledger);
+    refresh(accounts, storedTables(status, nodes), records);
+    graph.show(status);
   }
 
   return {
-    update: look,
+    update: () => follower.follow({ loading: "Loading the status", pauseMs: PAUSE_MS, read, show }),
     unmount() {
-      asking.abort();
+      follower.stop();
       graph?.close();
-      clearTimeout(timer);
-      document.removeEventListener("visibilitychange", look);
     },
   };
+}
+
+/** `firing` is the number of firing alerts. It is null if they cannot be read: the status is needed most when Cassandra is down. */
+async function read(signal) {
+  const { graph, rules } = await declaration();
+  const countAlerts = async () => {
+    const limited = AbortSignal.any([signal, AbortSignal.timeout(ALERTS_WAIT_MS)]);
+    return (await getJson("/v1/alerts", { state: "firing", limit: MOST_COUNTED_ALERTS }, limited)).alerts.length;
+  };
+  const [status, firing] = await Promise.all([getJson("/v1/status", {}, signal), rules.length ? countAlerts().catch(() => null) : 0]);
+  return { status, nodes: graph ?? [], firing };
+}
+
+function alertCount(firing) {
+  if (firing === null) return h("p", { class: "verdict warn alerted" }, "The alerts cannot be read.");
+  const text = `${firing < MOST_COUNTED_ALERTS ? "" : "At least "}${plural(firing, "alert is", "alerts are")} firing`;
+  return firing ? h("p", { class: "verdict bad alerted" }, h("a", { href: link("alerts", { state: "firing" }) }, text)) : null;
 }
 
 /** A summary: all is well, or a list of problems. */

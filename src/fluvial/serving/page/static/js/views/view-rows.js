@@ -1,32 +1,41 @@
 // How the rows of a view are read, ordered and drawn. It follows from the view's key, time and order.
 
-import { getJson } from "../api.js";
-import { cell, isNumeric } from "../cells.js";
+import { query } from "../api.js";
+import { cell } from "../cells.js";
 import { defaultColumns } from "../chart/panels.js";
 import { plural } from "../format.js";
 import { compareKeys } from "../keys.js";
 import { rfc3339, zone } from "../time.js";
+import { isNumeric, toNumber } from "../values.js";
 import { MOST_BARS, MOST_SERIES, barsOf, timeSeriesOf } from "./sql-chart.js";
 
 const SHARED_SCALE_FACTOR = 4;
 // Numbers that name or place something, rather than measure it.
 const LABEL_NAME = /(^|_)(id|code|zip|year|month|lat|latitude|lon|lng|longitude)$/i;
 
-/** The columns as /v1/sql describes them. Keys are labels, and a time without a zone is local, like a date. */
+const TYPES_BY_CQL = {
+  ...Object.fromEntries(["tinyint", "smallint", "int", "bigint", "varint"].map((name) => [name, "integer"])),
+  ...Object.fromEntries(["decimal", "timestamp", "date", "boolean", "text"].map((name) => [name, name])),
+  float: "number",
+  double: "number",
+};
+
+/** The columns as /v1/sql describes them. Keys are labels, so they have the type "text". */
 export function columnsOf(table) {
-  const typeOf = (name, type) => {
-    if (table.sql_types?.[name] === "TIMESTAMP") return "date";
-    if (name === table.time) return table.sql_types?.[name] === "DATE" || type === "date" ? "date" : "timestamp";
-    return table.key.includes(name) ? "text" : ({ decimal: table.sql_types?.[name] ?? "number", varint: "integer" }[type] ?? type);
-  };
-  return [...table.types].map(([name, type]) => ({ name, type: typeOf(name, type) }));
+  return [...table.types].map(([name, cqlType]) => {
+    const sqlType = table.sql_types?.[name];
+    if (name === table.time) return { name, type: sqlType === "DATE" || cqlType === "date" ? "date" : "timestamp" };
+    if (table.key.includes(name)) return { name, type: "text" };
+    const item = /^(FLOAT|DOUBLE)\[\]$/.test(sqlType) || /list<(float|double)>/.test(cqlType) ? "number" : undefined;
+    return { name, type: TYPES_BY_CQL[cqlType] ?? "other", item };
+  });
 }
 
 /** The columns that can be drawn, with what they measure if that is known. */
 export const numbersOf = (table) =>
   columnsOf(table).filter(({ type }) => isNumeric(type)).map((column) => ({ role: "other", ...table.measures.find(({ name }) => name === column.name), ...column }));
 
-export const rowCell = (row, { name, type }) => cell(type === "text" ? row[name]?.toString() : row[name], type);
+export const rowCell = (row, column) => cell(row[column.name], column);
 
 /** The first column of the view's order that differs within a series. */
 const leadingOrder = (table) => table.order.find(({ column }) => column === table.time || !table.key.includes(column));
@@ -47,8 +56,10 @@ export function queryOf(table, keys, { from, to }) {
   return { table: table.name, key: keys, ...(to === undefined ? {} : { from: rfc3339(from), to: rfc3339(to), zone: zone() }) };
 }
 
-export function readRows(table, { keys, range, limit }, signal) {
-  return getJson("/v1/query", { ...queryOf(table, keys, range), order: isReadByTime(table) ? "newest" : null, limit }, signal);
+/** @returns {{rows, next: boolean}} Cursors differ each time, so `next` only says whether there are further rows. */
+export async function readRows(table, { keys, range, limit }, signal) {
+  const { rows, next } = await query({ ...queryOf(table, keys, range), order: isReadByTime(table) ? "newest" : null, limit }, signal);
+  return { rows, next: Boolean(next) };
 }
 
 /** The rows of some responses, in the order in which they are listed. */
@@ -73,7 +84,7 @@ function sortBy(names, rows) {
 }
 
 function sortDescending({ name }, rows) {
-  const valueOf = (row) => row[name] ?? -Number.MAX_VALUE;
+  const valueOf = (row) => toNumber(row[name]) ?? -Number.MAX_VALUE;
   return rows.toSorted((a, b) => valueOf(b) - valueOf(a));
 }
 
@@ -88,7 +99,7 @@ const resultOf = (columns, rows) => ({ columns, rows: rows.map((row) => columns.
 
 /** Whether columns can share an axis, as those of a pivot usually can. */
 function haveOneScale(numbers, rows) {
-  const sizes = numbers.map(({ name }) => rows.reduce((most, row) => Math.max(most, Math.abs(row[name] ?? 0)), 0));
+  const sizes = numbers.map(({ name }) => rows.reduce((most, row) => Math.max(most, Math.abs(toNumber(row[name]) ?? 0)), 0));
   return new Set(numbers.map(({ type }) => type)).size === 1 && Math.max(...sizes) <= SHARED_SCALE_FACTOR * Math.min(...sizes);
 }
 

@@ -1,29 +1,54 @@
-// The statement that summarizes a large view: its size, and the keys that come first by one column.
+// Statements over a view: for the rows on screen, and for the size and the leading keys of a large one.
 
+import { splitKey } from "../keys.js";
+import { parameter } from "../router.js";
 import { quoteName } from "../sql/words.js";
+import { hasLocalTimes } from "../tables.js";
 import { rfc3339, toWall } from "../time.js";
-import { mainOrder } from "./view-rows.js";
+import { NULL } from "../values.js";
+import { isReadByTime, mainOrder } from "./view-rows.js";
 
 export const LISTED_ROWS = 100;
 
 /** The order that the parameter `sort` names, such as "-total", or else the view's main one: {column, isDescending}. */
-export function chosenOrder(table, sort) {
-  const named = [...table.types.keys()].find((name) => sort === name || sort === `-${name}`);
-  return named === undefined ? mainOrder(table) : { column: named, isDescending: sort !== named };
+export function chosenOrder(table, params) {
+  const findColumn = (sort) => [...table.types.keys()].find((name) => sort === name || sort === `-${name}`);
+  const column = parameter(params, "sort", findColumn, `a column of ${table.name}`);
+  return column === null ? mainOrder(table) : { column, isDescending: params.get("sort") !== column };
 }
 
 function sortClause(table, { column, isDescending }) {
   const name = quoteName(column);
-  // A division by zero would otherwise lead the list, with values that JSON cannot show.
+  // A division by zero would otherwise lead the list, with values that no chart can show.
   const value = ["float", "double"].includes(table.types.get(column)) ? `if(isfinite(${name}), ${name}, NULL)` : name;
   return `${value} ${isDescending ? "DESC" : "ASC"}`;
 }
 
-function sourceClause(table, { from, to }) {
-  const isLocal = ["DATE", "TIMESTAMP"].includes(table.sql_types?.[table.time]);
-  const literal = (ms) => (isLocal ? `TIMESTAMP '${rfc3339(toWall(ms)).replace("Z", "")}'` : `TIMESTAMPTZ '${rfc3339(ms)}'`);
-  const bounds = [[">=", from], ["<", to]].filter(([, ms]) => ms !== undefined).map(([operator, ms]) => `${quoteName(table.time)} ${operator} ${literal(ms)}`);
-  return `FROM ${quoteName(table.name)}${bounds.length ? `\nWHERE ${bounds.join(" AND ")}` : ""}`;
+/** The condition for one part of a key, from its name in /v1/query. DuckDB casts the text to the type of the column. */
+function partCondition(column, part) {
+  const quote = (text) => `'${text.replaceAll("'", "''")}'`;
+  if (part === NULL) return `${quoteName(column)} IS NULL`;
+  // The name of a long text is its beginning and a digest.
+  const [, beginning] = /^(.{200})[0-9a-f]{32}\(long\)$/su.exec(part) ?? [];
+  if (beginning) return `starts_with(${quoteName(column)}, ${quote(beginning)})`;
+  return `${quoteName(column)} = ${quote(part.replace(/^\\(\\*\(null\))$/, "$1"))}`;
+}
+
+function sourceClause(table, { from, to }, keys = []) {
+  const literal = (ms) => (hasLocalTimes(table) ? `TIMESTAMP '${rfc3339(toWall(ms)).replace("Z", "")}'` : `TIMESTAMPTZ '${rfc3339(ms)}'`);
+  const ofKeys = keys.map((key) => splitKey(key).map((part, i) => partCondition(table.key[i], part)).join(" AND "));
+  const conditions = [
+    ofKeys.length > 1 ? `(${ofKeys.join("\n    OR ")})` : ofKeys[0],
+    from !== undefined && `${quoteName(table.time)} >= ${literal(from)}`,
+    to !== undefined && `${quoteName(table.time)} < ${literal(to)}`,
+  ].filter(Boolean);
+  return `FROM ${quoteName(table.name)}${conditions.length ? `\nWHERE ${conditions.join("\n  AND ")}` : ""}`;
+}
+
+/** The rows of some keys, or of all, in a range. */
+export function selectionStatement(table, keys, range) {
+  const order = isReadByTime(table) ? `\nORDER BY ${quoteName(table.time)} DESC` : "";
+  return `${sourceClause(table, range, keys)}${order}\nLIMIT 1000`;
 }
 
 /** The first rows in an order, at most one of each key. Unlike a sum or a mean, that suits every kind of value. */
@@ -54,5 +79,5 @@ export function summaryStatement(table, order, range) {
 export function parseSummary({ columns, rows: arrays, warnings = [] }) {
   const rows = arrays.map((values) => Object.fromEntries(columns.map(({ name }, i) => [name, values[i]])));
   const { fluvial_rows: rowCount = 0, fluvial_keys: keyCount = 0, fluvial_first: first, fluvial_last: last } = rows[0] ?? {};
-  return { rows, keys: rows.map((row) => row.fluvial_key), rowCount, keyCount, first, last, warnings };
+  return { rows, keys: rows.map((row) => row.fluvial_key), rowCount: Number(rowCount), keyCount: Number(keyCount), first, last, warnings };
 }
