@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from fluvial.deployment.ledger.balance import LedgerLine
-from fluvial.stream_apps.plan.views.planned import SHUFFLE_SUFFIX
+from fluvial.stream_apps.plan.views.shuffle_schemas import SHUFFLE_SUFFIX
 
 
 @dataclass(frozen=True, slots=True)

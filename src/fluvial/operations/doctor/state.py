@@ -49,7 +49,8 @@ def check_functions(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 def find_untracked_definitions(settings: Settings, catalog: Catalog) -> list[str]:
     """Return the views whose stored digests have no suffix, which would cover the classes and objects that functions use."""
-    digests = ((view.name, version.digest) for view in catalog.views for version in view.deployable_plans)
+    views = (view for view in catalog.views if SUFFIX.search(view.digest))
+    digests = ((view.name, plan.digest) for view in views for plan in (view, *view.released_plans))
     short_digests = [(name, remove_suffixes(digest)) for name, digest in digests if SUFFIX.search(digest)]
     if not short_digests:
         return []
