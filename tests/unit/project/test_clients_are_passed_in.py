@@ -35,7 +35,7 @@ OPENERS = {
     "AIOKafkaConsumer": ("base/transport/reading.py", "base/transport/alert_consumer.py"),
     "Cluster": (LOCAL_CLUSTER,),
     "_Cluster": ("base/cassandra/__init__.py",),
-    "file_client_at": ("operations/doctor/profiles.py",),
+    "file_client_at": ("operations/doctor/state.py",),
 }
 # New settings have the real clients, so only the entries of a process create any.
 ENTRIES = ("settings/", "cli/", "library/", "testing/simulation.py", "services/worker.py")
@@ -78,7 +78,7 @@ SYSTEM_TIME_READERS = (
     "stream_apps/worker/usage.py",
     # These get a session, a client or data, but no settings.
     "deployment/dead_letters/redrive.py",
-    *(f"deployment/monitoring/{name}.py" for name in ("observer", "server_requests", "view_costs")),
+    *(f"deployment/monitoring/{name}.py" for name in ("server_requests", "view_costs")),
     "deployment/provision/topics.py",
     "pipelines/alerts/check.py",
     "pipelines/audit/tables.py",
