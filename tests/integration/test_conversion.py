@@ -53,7 +53,8 @@ DECLARATION = Declaration(
 """
 # The view of the hours reads the events, because it merges means. But their pipeline has only got the final steps.
 ROLLUP = """
-STEPS = Pipeline(PULSES, key="sensor_id", window=Tumbling(5_000), aggregates=TOTALS | {"mean": Mean("value")}, table="pulse_steps")
+STEPWISE = TOTALS | {"mean": Mean("value")}
+STEPS = Pipeline(PULSES, key="sensor_id", window=Tumbling(5_000), aggregates=STEPWISE, table="pulse_steps")
 HOURLY = {"pulses": Sum("pulses"), "mean": Mean("mean")}
 HOURS = Pipeline(STEPS, key="sensor_id", window=Tumbling(3_600_000), aggregates=HOURLY, table="pulse_hour")
 DECLARATION = Declaration((*DECLARATION.pipelines, STEPS, HOURS), alerts=DECLARATION.alerts)
@@ -91,13 +92,16 @@ def deployed_pipelines(cluster_settings, folder, *, shipped=False, pipelines=PIP
 
 
 def publish_readings(views, table, seconds, offset=0, meters=METERS):
-    """Each meter has a reading at some seconds after the start. That on the roof is always too high."""
+    """Each meter has a reading at some seconds after the start. That on the roof is always too high.
+
+    No two have the same time, because the old release has ordered such events by their arrival.
+    """
     rows = [
         {
             "sensor_id": meter,
             "site": "" if meter == "cellar" else "home",
             "metric": "power",
-            "event_time": START + timedelta(seconds=second, milliseconds=offset),
+            "event_time": START + timedelta(seconds=second, milliseconds=offset + METERS.index(meter)),
             "value": (second * 7 % 23) + 0.5 + 2000 * (meter == "roof"),
             "unit": "W",
             "sequence": second * 1000 + offset,
@@ -186,7 +190,9 @@ def find_differences(views, converted_rows):
                 if isinstance(value, float) or key.endswith("_values")
             }
             if actual_rows.get(identity) != expected | approximate:
-                differences[name, identity] = (expected, actual_rows.get(identity))
+                actual = actual_rows.get(identity, {})
+                unequal = [key for key in expected | actual if actual.get(key) != (expected | approximate).get(key)]
+                differences[f"{name} {identity}"] = str([(key, expected.get(key), actual.get(key)) for key in unequal])
     return differences
 
 
@@ -294,6 +300,7 @@ def test_conversion_survives_a_failure_after_each_step_and_its_rows_are_in_backu
 def test_rollup_continues_with_the_windows_that_were_open_in_its_source(cluster_settings, tmp_path):
     with deployed_pipelines(cluster_settings, tmp_path, pipelines=PIPELINES + ROLLUP) as (views, run_old):
         publish_all(views, range(0, 90, 3))
+        run_old("run", "--until-caught-up")  # so its checkpoints tell the times of these events from those of the next
         with expiring_earlier_events(views):
             publish_all(views, range(90, 225, 3))
             run_old("run", "--until-caught-up")

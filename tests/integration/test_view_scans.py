@@ -168,7 +168,7 @@ def test_saved_rows_equal_cassandra(cluster_settings, tmp_path, monkeypatch, see
             with monkeypatch.context() as patch:
                 patch.setattr(limits, name, 0)
                 change_rows(views, rng, changes)
-                if limits is schedule:
+                if limits is task:
                     expire_results(views)
                 readers.compare()
             assert {path.parent.name for path in folder.glob("*/*/views/*/*.parquet")} == VIEWS
