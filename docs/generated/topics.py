@@ -25,7 +25,9 @@ bytes, the datum); producers can also put the id or GUID into the header `__valu
 [iot.sql](../../stream_apps/iot.sql) and [social.sql](../../stream_apps/social.sql) declare these views over the built-in
 topics. The setting [`worker.shipped`](settings.md#worker) chooses among them. `day` is the UTC day of `window_start`, and
 `month` the first day of its month. A partition has its newest rows first. A row says `final` from one minute after the end of
-its window, and late events still change it.
+its window, and late events still change it. Under steady traffic, they have these [lags](freshness.md#lag): none for
+`sensor_latest`, 30 seconds for `sensor_minute`, 5 minutes for `sensor_hour` and 15 minutes for `site_day`; 10 seconds for the
+social views of minutes, and 30 seconds for the other social views.
 
 | view | partition key | further columns |
 |---|---|---|"""

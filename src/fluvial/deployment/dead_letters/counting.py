@@ -98,7 +98,7 @@ class OpenLetterCounter:
         Raises:
             FluvialError: Kafka or the registry does not answer.
         """
-        examples = {}
+        examples: dict[tuple[str, int], tuple[int, int]] = {}
         for (queue, partition), letters in self._open_letters.items():
             errors, rows = np.unique(letters[:, _ERROR], return_index=True)
             examples |= {
