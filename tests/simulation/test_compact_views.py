@@ -8,7 +8,7 @@ import pytest
 from fluvial.base.transport.deployment import read_deployment
 from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
-from fluvial.stream_apps.plan.views import version_8
+from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
@@ -78,14 +78,14 @@ def test_views_equal_sql_while_a_retention_is_added_and_removed(monkeypatch):
 
     assert deployment._list_failures() == []
     assert deployment.rebuilt_views == [
-        {name: ["its deployed plan needs the events that the retention lets expire"] for name in ("shops", "largest")},
+        {"shops": ["its deployed plan needs the events that the retention lets expire"]},
         {},
         {},
         {name: ["--rebuild names it"] for name in ("shops", "largest")},
     ]
 
 
-# Plan 8 gives its first stateful node other ids, and so another frozen state.
+# The present plan gives its first stateful node other ids than plan 7, and so another frozen state.
 MEDIANS = {
     "medians": "SELECT shop, max(cents) AS cents FROM (SELECT shop, median(cents) AS cents FROM orders "
     f"GROUP BY customer, time_bucket(INTERVAL {STEP_SECONDS} SECOND, placed), ROLLUP (shop)) GROUP BY shop"
@@ -97,9 +97,9 @@ class UpgradedShop(CompactShop):
 
     def __init__(self):
         self._sql = TABLES + declare_views(MEDIANS, {})
-        # `declare` remembers the plans of a text, so the earlier release gets another one.
-        with mock.patch.object(version_8, "add_version_8", lambda view, *_: view):
-            ExpiringShop.__init__(self, 1, f"{self._sql} -- plan 7", MEDIANS)
+        ExpiringShop.__init__(self, 1, self._sql, MEDIANS)
+        with self._simulated_clients():
+            record_digests(self.settings, [in_version(view, 7) for view in self.catalog.views])
         self.rebuilt_views = []
         self.digest = None
 

@@ -177,6 +177,12 @@ def is_worth_sharing(plan: PlannedView) -> bool:
     return not isinstance(plan, ReleasedPlan) or plan.version >= 5
 
 
+def list_last_plans(view: PlannedView) -> list[ReleasedPlan]:
+    """Return the plans that a view had in the last two versions. Other views may have frozen states that only fit these."""
+    newest = [plan for plan in view.released_plans[:1] if isinstance(plan, ReleasedPlan)]
+    return [*newest, *(plan.in_version(LAST_RELEASED_VERSION - 1) for plan in newest)]
+
+
 def loses_plans_to_retention(view: PlannedView) -> bool:
     """Return whether a retention forbids workers to continue some of the plans that a view may be deployed with."""
     return view.has_expiring_input and all(plan.has_shared_shuffle for plan in view.released_plans)

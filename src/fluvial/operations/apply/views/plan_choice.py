@@ -12,7 +12,7 @@ from fluvial.deployment.provision.alterations import TableChange
 from fluvial.operations.apply.histories import ViewHistories
 from fluvial.operations.apply.views.expired_events import ExpiredEvents
 from fluvial.operations.apply.views.expired_input import ExpiredInput
-from fluvial.stream_apps.plan.upgrade.released_plans import is_worth_sharing
+from fluvial.stream_apps.plan.upgrade.released_plans import list_last_plans
 from fluvial.stream_apps.plan.views.expiry.suitability import suits_retention
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
@@ -49,12 +49,13 @@ def choose_plan(
     best = min(plans, key=rank)
     if rank(best)[:2] == (0, 0) and count_shared_parts(digests, best) >= len(digests):
         return best  # no other plan can be better, and each would have to be made first
-    # A variant does more work, so it must lose less than the other present plans.
-    plans += filter(keeps_history, view.candidate_plans)
-    variants = (*view.variant_plans, *filter(suits_retention, view.released_variant_plans))
-    plans += [plan for plan in variants if table is not None or plan.parts[:-1]]
-    # A new view has no deployed plan, but other views may have frozen states that fit a released plan of it.
-    plans += [
-        plan for plan in view.released_plans if keeps_history(plan) and (table is not None or is_worth_sharing(plan))
-    ]
+    variants = [*view.variant_plans, *filter(suits_retention, view.released_variant_plans)]
+    if table is None:
+        # A new view has no history of its own, but it may scan more views, or continue the frozen states of older ones.
+        plans += [plan for plan in variants if plan.parts[:-1]]
+        plans += filter(keeps_history, list_last_plans(view))
+    else:
+        # A variant does more work, so it must lose less than the compact plan.
+        plans += [*filter(keeps_history, [view.compact]), *variants]
+        plans += filter(keeps_history, (*view.candidate_plans, *view.released_plans))
     return min(plans, key=rank)
