@@ -142,7 +142,7 @@ def test_tabs_show_exact_values_alerts_and_dead_letters_as_they_arrive(cluster_s
             quoted_strings_can_be_null=False,
         )
         table = pyarrow.csv.read_csv(pa.BufferReader(printed.encode()), convert_options=as_text)
-        expected = list_cells(list(map(parse_cell, row.values(), types)) for row in table.to_pylist())
+        expected = list_cells(list(map(parse_cell, row.values(), types, strict=True)) for row in table.to_pylist())
         assert expected["Hall A, North", "long"] == "1876543210987654321"
         assert read_table(page) == expected
 

@@ -120,4 +120,3 @@ def test_chosen_zone_is_the_default_of_the_start_page(opened: OpenedPage, collea
     colleague.goto(opened.api.url)
     expect(colleague).to_have_url(re.compile("zone=Asia%2FTokyo"))
     colleague.goto("about:blank")
-    opened.go("/?view=nothing")

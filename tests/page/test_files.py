@@ -146,7 +146,8 @@ def test_resolutions_without_rows_of_the_range_or_with_too_many_are_skipped(open
     expression = """(() => {
       const day = 864e5, now = 1e4 * day;
       const tables = [{step_ms: day / 24, retention_ms: 90 * day}, {step_ms: day}, {step_ms: 28 * day}];
-      const choose = ([i, from, to]) => m.chooseResolution(tables[i], tables, {from: now - from * day, to: now - to * day}, 2000, now);
+      const choose = ([i, from, to]) =>
+        m.chooseResolution(tables[i], tables, {from: now - from * day, to: now - to * day}, 2000, now);
       return [[0, 7, 0], [0, 365, 0], [0, 3650, 0], [0, 107, 100], [1, 30, 0], [1, 2, 0]].map((c) => tables.indexOf(choose(c)));
     })()"""
     assert evaluate_in(opened, "resolution", expression) == [0, 1, 2, 1, 1, 0]

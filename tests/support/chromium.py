@@ -100,7 +100,8 @@ def opened(tab: Page, api: FakeApi) -> Iterator[OpenedPage]:
     for event, listener in listeners.items():
         tab.on(event, listener)
     yield opened
-    tab.evaluate("localStorage.clear(); sessionStorage.clear()")  # a later API may get the same port
+    if tab.url != "about:blank":
+        tab.evaluate("localStorage.clear(); sessionStorage.clear()")  # a later API may get the same port
     tab.goto("about:blank")
     tab.unroute_all(behavior="ignoreErrors")  # only now, or the page's last requests would pass the test's routes
     opened.resources.close()

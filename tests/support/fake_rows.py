@@ -170,8 +170,11 @@ def deployment_status() -> Row:
 
 def report_view(status: Row, name: str, state: str, behind_seconds: float | None = 0.0) -> None:
     """Let a `deployment_status` have one materialized view."""
-    status["views"] = [{"view": name, "state": state, "behind_seconds": behind_seconds, "cause": "the sink"}]
-    status["freshness"] = [{"view": name, "complete_through": None if behind_seconds is None else iso(NEWEST)}]
+    # In one step, because the API's thread may be sending the status.
+    status |= {
+        "views": [{"view": name, "state": state, "behind_seconds": behind_seconds, "cause": "the sink"}],
+        "freshness": [{"view": name, "complete_through": None if behind_seconds is None else iso(NEWEST)}],
+    }
 
 
 def _way(name: str, source: str) -> Row:

@@ -8,7 +8,8 @@ import pymysql
 import pytest
 
 from fluvial.base.web.keys import ANONYMOUS_READER, Grant
-from fluvial.deployment.monitoring.observations import DeploymentStatus
+from fluvial.deployment.dead_letters.counting import OpenLetters
+from fluvial.deployment.monitoring.observations import DeploymentStatus, Inspection
 from fluvial.deployment.monitoring.paused_inputs import PausedInput
 from fluvial.deployment.monitoring.paused_views import PausedView
 from fluvial.deployment.monitoring.problems import assess
@@ -97,6 +98,7 @@ async def test_status_quotes_events_only_for_a_key_that_may_read_them(key, sees_
         DeploymentStatus(0, None, (), (), (), (), (), (), (), ()),
         paused_inputs=(PausedInput("pay", "worker", "pay", 1, (), "cents: 'secret-1' is no number", "discard it"),),
         paused_views=(PausedView("totals", ("pay[0]",), "ValueError: secret-2"),),
+        inspection=Inspection(dead_letter_reasons=(OpenLetters("pay", "FailedCheck", 1, "cents is secret-3"),)),
     )
     reader = FakeReader({})
     reader.key_lookups = None
@@ -107,4 +109,5 @@ async def test_status_quotes_events_only_for_a_key_that_may_read_them(key, sees_
             text = (await http.get("/v1/status", headers={"Authorization": f"Bearer {key}"})).text
 
     assert "view totals is paused" in text
-    assert ("secret-1" in text, "secret-2" in text) == (sees_errors, sees_errors)
+    assert "FailedCheck" in text
+    assert [f"secret-{number}" in text for number in (1, 2, 3)] == [sees_errors] * 3

@@ -58,7 +58,12 @@ export async function ask(url, { accept = "application/json", signal, json } = {
 
 function reportSilence(error) {
   if (error.name === "AbortError" || error instanceof Problem) throw error;
-  throw new Problem(0, "The API does not respond", `${location.origin} cannot be reached.`, "Check that `fluvial api` is running.");
+  throw new Problem(
+    0,
+    "The API does not respond",
+    `${location.origin} cannot be reached.`,
+    "Check that `fluvial api` is running.",
+  );
 }
 
 /** Whether a failure is one of the servers or the network, so that it is worth repeating an expensive request unchanged. */
@@ -69,7 +74,10 @@ async function problemOf(response) {
   const body = type.includes("json") ? await response.json().catch(() => ({})) : {};
   const title = body.title ?? (response.statusText || `Status ${response.status}`);
   const wait = response.headers.get("retry-after");
-  return Object.assign(new Problem(response.status, title, body.detail ?? "", body.next ?? (wait ? `Try again in ${wait} s.` : "")), { estimate: body.estimate, position: body.position });
+  return Object.assign(
+    new Problem(response.status, title, body.detail ?? "", body.next ?? (wait ? `Try again in ${wait} s.` : "")),
+    { estimate: body.estimate, position: body.position },
+  );
 }
 
 // A connection can die without a sign. Then only another request gets a response.
@@ -84,7 +92,8 @@ export async function getJson(path, params, signal) {
 export const query = (params, signal) => getJson("/v1/query", { ...params, values: "text" }, signal);
 
 /** The response of /v1/sql, with numbers as texts. */
-export const runSql = async (request, signal) => (await ask("/v1/sql", { json: { ...request, values: "text" }, signal })).json().catch(reportSilence);
+export const runSql = async (request, signal) =>
+  (await ask("/v1/sql", { json: { ...request, values: "text" }, signal })).json().catch(reportSilence);
 
 const MAX_PAGES = 100;
 
@@ -98,14 +107,20 @@ export async function queryColumns(params, signal) {
     cursor = part.next;
     if (!cursor) return answer;
   }
-  throw new Problem(0, "Too many rows", `This range has too many rows of ${params.table} for a chart.`, "Choose a shorter range, fewer series or a coarser resolution.");
+  throw new Problem(
+    0,
+    "Too many rows",
+    `This range has too many rows of ${params.table} for a chart.`,
+    "Choose a shorter range, fewer series or a coarser resolution.",
+  );
 }
 
 function joined(answer, part) {
   for (const series of part.series) {
     const same = answer.series.find((s) => s.key.length === series.key.length && s.key.every((k, i) => k === series.key[i]));
     if (!same) answer.series.push(series);
-    else for (const [name, values] of Object.entries(series.columns)) same.columns[name] = (same.columns[name] ?? []).concat(values);
+    else
+      for (const [name, values] of Object.entries(series.columns)) same.columns[name] = (same.columns[name] ?? []).concat(values);
   }
   return answer;
 }

@@ -3,10 +3,18 @@
 import { h } from "./dom.js";
 import { exactText, isNumeric, valueText } from "./values.js";
 
+// Shorter texts are names, which are harder to read if they break at a hyphen.
+const WRAPPED_LENGTH = 32;
+
 export function cell(value, column = {}) {
-  const kind = isNumeric(column.type) ? "n" : ["timestamp", "date"].includes(column.type) ? "time" : "text";
-  const isAbsent = value === null || value === undefined || value === "";
-  return h("td", { class: isAbsent ? `${kind} absent` : kind, title: exactText(value, column) }, valueText(value, column));
+  const text = valueText(value, column);
+  const classes = [
+    isNumeric(column.type) ? "n" : ["timestamp", "date"].includes(column.type) ? "time" : "text",
+    text.length > WRAPPED_LENGTH && "long",
+    Array.isArray(value) && "list",
+    (value ?? "") === "" && "absent",
+  ];
+  return h("td", { class: classes.filter(Boolean).join(" "), title: exactText(value, column) }, text);
 }
 
 export const columnHead = (name, type) => h("th", { scope: "col", class: isNumeric(type) ? "n" : null }, name);
@@ -16,9 +24,17 @@ export function sortingHead({ name, type, text = name }, { column, isDescending 
   const isSorted = name === column;
   const descends = isSorted ? !isDescending : isNumeric(type);
   const direction = isSorted ? (isDescending ? "descending" : "ascending") : null;
-  return h("th", { scope: "col", class: isNumeric(type) ? "n" : null, "aria-sort": direction }, h("a", { href: addressOf(descends ? `-${name}` : name) }, text));
+  return h(
+    "th",
+    { scope: "col", class: isNumeric(type) ? "n" : null, "aria-sort": direction },
+    h("a", { href: addressOf(descends ? `-${name}` : name) }, text),
+  );
 }
 
 /** A table that scrolls sideways, also by keyboard. */
 export const dataTable = (name, label, heads, rows) =>
-  h("div", { class: "scroll", tabindex: "0", role: "group", "aria-label": label }, h("table", { class: `data ${name}` }, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)));
+  h(
+    "div",
+    { class: "scroll", tabindex: "0", role: "group", "aria-label": label },
+    h("table", { class: `data ${name}` }, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)),
+  );

@@ -18,14 +18,16 @@ function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value === null || value === undefined || value === false) continue;
     if (name.startsWith("on")) listen(element, { ...listeners.get(element), [name.slice(2)]: value });
-    else if (name === "checked" || name === "selected" || (name === "value" && element.tagName === "INPUT")) element[name] = value;
+    else if (name === "checked" || name === "selected" || (name === "value" && element.tagName === "INPUT"))
+      element[name] = value;
     else element.setAttribute(name, value === true ? "" : value);
   }
   append(element, children);
   return element;
 }
 
-const listChildren = (children) => children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false);
+const listChildren = (children) =>
+  children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false);
 
 function append(element, children) {
   for (const child of listChildren(children)) element.append(child);
@@ -33,8 +35,7 @@ function append(element, children) {
 
 export const h = (tag, attributes = {}, ...children) => fill(document.createElement(tag), attributes, children);
 
-export const svg = (tag, attributes = {}, ...children) =>
-  fill(document.createElementNS(SVG, tag), attributes, children);
+export const svg = (tag, attributes = {}, ...children) => fill(document.createElementNS(SVG, tag), attributes, children);
 
 /** Replace the children. If one of them has the focus, it keeps it, or passes it to the new control that takes its place. */
 export function replace(element, ...children) {
@@ -88,12 +89,14 @@ function matchAttributes(element, model) {
   // Elements that the user has opened stay open.
   const kept = (name) => name === "open" || name === "style" || model.hasAttribute(name);
   for (const { name } of [...element.attributes]) if (!kept(name)) element.removeAttribute(name);
-  for (const { name, value } of model.attributes) if (name !== "style" && element.getAttribute(name) !== value) element.setAttribute(name, value);
+  for (const { name, value } of model.attributes)
+    if (name !== "style" && element.getAttribute(name) !== value) element.setAttribute(name, value);
   // Setting the attribute would be an inline style, which the content security policy forbids.
   if (element.style.cssText !== model.style.cssText) element.style.cssText = model.style.cssText;
 }
 
-const sign = (e) => [e.tagName, e.getAttribute("name"), e.getAttribute("aria-label"), e.tagName === "SELECT" ? "" : e.textContent].join();
+const sign = (e) =>
+  [e.tagName, e.getAttribute("name"), e.getAttribute("aria-label"), e.tagName === "SELECT" ? "" : e.textContent].join();
 
 /** Set the title of the tab, which is also the name of bookmarks. */
 export function entitle(text) {

@@ -5,7 +5,11 @@ import { h, replace, say } from "./dom.js";
 import { failed } from "./states.js";
 import { splitKey } from "./keys.js";
 
-export const FORMATS = [["spreadsheet", "CSV", "csv"], ["arrow", "Arrow", "arrows"], ["ndjson", "NDJSON", "ndjson"]];
+export const FORMATS = [
+  ["spreadsheet", "CSV", "csv"],
+  ["arrow", "Arrow", "arrows"],
+  ["ndjson", "NDJSON", "ndjson"],
+];
 
 /** Quote a word for POSIX shells, if necessary. */
 export const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
@@ -17,12 +21,21 @@ export function takeAlong(params) {
   const curl = `curl ${key}${quoted(location.origin + urls("csv"))}`;
   const files = FORMATS.map(([format, name, ending]) => download(urls(format), name, `${params.table}.${ending}`));
   const query = queryLine(params);
-  const copies = [["curl", curl], ["fluvial query", query], ["Parquet export", `${query} --format parquet --output ${quoted(`${params.table}.parquet`)}`]];
+  const copies = [
+    ["curl", curl],
+    ["fluvial query", query],
+    ["Parquet export", `${query} --format parquet --output ${quoted(`${params.table}.parquet`)}`],
+  ];
   return h(
     "footer",
     { class: "taken" },
     h("span", { class: "group" }, h("span", { class: "label" }, "Download all rows"), files),
-    h("span", { class: "group" }, h("span", { class: "label" }, "Copy a command"), copies.map(([name, line]) => copyButton(name, line))),
+    h(
+      "span",
+      { class: "group" },
+      h("span", { class: "label" }, "Copy a command"),
+      copies.map(([name, line]) => copyButton(name, line)),
+    ),
   );
 }
 
@@ -31,7 +44,17 @@ function queryLine({ table, key: keys, from, to, zone }) {
   const first = keys.slice(0, 1).flatMap(splitKey);
   const isPlain = !first.some((part) => part.startsWith("-"));
   const options = keys.slice(isPlain ? 1 : 0).map((key) => `--key=${key}`);
-  return ["fluvial", "query", table, ...(isPlain ? first : []), ...options, ...(from ? ["--from", from, "--to", to] : []), ...(zone ? ["--zone", zone] : [])].map(quoted).join(" ");
+  return [
+    "fluvial",
+    "query",
+    table,
+    ...(isPlain ? first : []),
+    ...options,
+    ...(from ? ["--from", from, "--to", to] : []),
+    ...(zone ? ["--zone", zone] : []),
+  ]
+    .map(quoted)
+    .join(" ");
 }
 
 export function copyButton(name, line) {

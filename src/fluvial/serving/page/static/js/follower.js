@@ -100,7 +100,11 @@ export class Follower {
     this.#failures = 0;
     this.#shownFailure = null;
     if (!repeats(data)) {
-      const again = h("button", { type: "button", onclick: () => this.readNow() }, "Read again");
+      const onclick = () => {
+        this.#body.classList.add("busy");
+        this.readNow();
+      };
+      const again = h("button", { type: "button", onclick }, "Read again");
       this.#showState("snapshot", [`As of ${timeText(this.#readAt)}`, again]);
       return;
     }
@@ -156,6 +160,7 @@ export class Follower {
     refresh(this.mark, markText);
     refresh(this.notice, noticeText);
     this.notice.hidden = !noticeText;
+    this.#body.classList.remove("busy");
     this.#body.classList.toggle("stale", kind === "stale");
   }
 }

@@ -6,8 +6,7 @@ const encodePart = (part) => part.replaceAll("%", "%25").replaceAll(",", "%2C");
 
 export const joinKey = (parts) => parts.map(encodePart).join(",");
 
-export const splitKey = (text) =>
-  text.split(",").map((part) => part.replaceAll(/%2c/gi, ",").replaceAll("%25", "%"));
+export const splitKey = (text) => text.split(",").map((part) => part.replaceAll(/%2c/gi, ",").replaceAll("%25", "%"));
 
 const COLLATOR = new Intl.Collator("en", { numeric: true });
 const NUMBER = /^-?\d+(\.\d+)?$/;

@@ -46,7 +46,7 @@ const SHIFTS = [
 ];
 
 /** Presets, exact bounds, and buttons to move and zoom. `shown` is the range on screen: {from, to} or null. */
-export function rangeBar({ range, shown, presets }) {
+export function rangeBar({ range, shown, presets, column = "time" }) {
   const links = presets.map((text) => {
     const [label, title] = text === "all" ? ["All", "All rows"] : [spanLabel(text), `The newest ${spanLabel(text)}`];
     const href = changed({ span: text, from: null, to: null });
@@ -61,7 +61,7 @@ export function rangeBar({ range, shown, presets }) {
   );
   return h(
     "div",
-    { class: "rangebar" },
+    { class: "rangebar", title: `Range of ${column}` },
     h("div", { class: "choices", role: "group", "aria-label": "The newest" }, links),
     h("div", { class: "choices", role: "group", "aria-label": "Move and zoom" }, buttons),
     boundsForm(shown),

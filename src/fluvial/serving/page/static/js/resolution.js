@@ -18,7 +18,9 @@ export function sameMeasure(view, { id, name }) {
 
 /** The resolutions of a view that have all of these measures, finest first. */
 export const resolutionsWith = (table, known, measures) =>
-  table.resolutions.map((name) => known.get(name)).filter((view) => view === table || (view && measures.every((measure) => sameMeasure(view, measure))));
+  table.resolutions
+    .map((name) => known.get(name))
+    .filter((view) => view === table || (view && measures.every((measure) => sameMeasure(view, measure))));
 
 /** The view itself if the range has a useful number of its rows; otherwise the finest resolution with not too many. */
 export function chooseResolution(table, resolutions, { from, to }, mostRows, now = Date.now()) {

@@ -24,7 +24,13 @@ export function waiting(body, text) {
 /** There is no content; `next` are elements for the next step. */
 export function empty(title, text, ...next) {
   say(title);
-  return h("div", { class: "state empty" }, h("h2", {}, title), h("p", {}, text), next.length ? h("p", { class: "next" }, next) : null);
+  return h(
+    "div",
+    { class: "state empty" },
+    h("h2", {}, title),
+    h("p", {}, text),
+    next.length ? h("p", { class: "next" }, next) : null,
+  );
 }
 
 /** An error with the hint of the API. `again` retries. */
@@ -37,7 +43,9 @@ export function failed(problem, again) {
     "div",
     { class: "state failed", role: "alert" },
     h("h2", {}, known ? problem.title : "Error in the page", status ? h("small", {}, status) : null),
-    problem.message && problem.message !== problem.title ? h("p", { class: problem.message.includes("\n") ? "lines" : null }, problem.message) : null,
+    problem.message && problem.message !== problem.title
+      ? h("p", { class: problem.message.includes("\n") ? "lines" : null }, problem.message)
+      : null,
     problem.hint ? h("p", { class: "hint" }, problem.hint) : null,
     h("p", { class: "next" }, again ? h("button", { type: "button", onclick: again }, "Try again") : null),
   );

@@ -54,13 +54,30 @@ export async function tableNamed(name) {
   }
   const table = (await tables()).get(name);
   if (table) return table;
-  throw new Problem(404, "Not found", `There is no view “${name}” that you may read.`, "Choose another one. `fluvial apply` creates the declared ones.");
+  throw new Problem(
+    404,
+    "Not found",
+    `There is no view “${name}” that you may read.`,
+    "Choose another one. `fluvial apply` creates the declared ones.",
+  );
 }
 
 /** A view that does not run is not listed, but links to it work. */
 function combine({ name, key, time, order = [], needs_key: needsKey, columns }, declared) {
   const types = new Map(columns.map((column) => [column.name, column.type]));
-  return { measures: [], resolutions: [], ...declared, ...declared?.series, name, key: key.map((column) => column.name), time, order, needs_key: needsKey, types, isDeclared: Boolean(declared) };
+  return {
+    measures: [],
+    resolutions: [],
+    ...declared,
+    ...declared?.series,
+    name,
+    key: key.map((column) => column.name),
+    time,
+    order,
+    needs_key: needsKey,
+    types,
+    isDeclared: Boolean(declared),
+  };
 }
 
 /** The time of a row in epoch ms; null if it has none. A date, and a time without a zone, are local. */

@@ -47,7 +47,9 @@ export const rfc3339 = (ms) => new Date(ms).toISOString().replace(".000Z", "Z");
 
 /** RFC 3339 or "2026-03-01", "2026-03-01 12:00"; null if invalid. `locate` converts a time without a zone; by default it is UTC. */
 export function parseInstant(text, locate = (ms) => ms) {
-  const parts = /^(\d{4}-\d{2}-\d{2})(?:[T ](\d{2}:\d{2}(?::\d{2}(?:\.\d{1,9})?)?)?)?\s*(Z|UTC|[+-]\d{2}:\d{2})?$/i.exec((text ?? "").trim());
+  const parts = /^(\d{4}-\d{2}-\d{2})(?:[T ](\d{2}:\d{2}(?::\d{2}(?:\.\d{1,9})?)?)?)?\s*(Z|UTC|[+-]\d{2}:\d{2})?$/i.exec(
+    (text ?? "").trim(),
+  );
   if (!parts) return null;
   const offset = !parts[3] || /^(z|utc)$/i.test(parts[3]) ? "Z" : parts[3];
   const ms = Date.parse(`${parts[1]}T${parts[2] ?? "00:00"}${offset}`);
@@ -71,7 +73,12 @@ export const clockTime = (ms) => new Date(toWall(ms)).toISOString().slice(11, 19
 /** A duration in its two largest units: "3 d 4 h", "1 h 5 min", "12 s". */
 export function duration(ms) {
   if (ms < SECOND) return `${Math.max(0, Math.round(ms))} ms`;
-  const units = [["d", DAY], ["h", HOUR], ["min", MINUTE], ["s", SECOND]];
+  const units = [
+    ["d", DAY],
+    ["h", HOUR],
+    ["min", MINUTE],
+    ["s", SECOND],
+  ];
   const at = units.findIndex(([, size]) => ms >= size);
   const [name, size] = units[at];
   const count = Math.floor(ms / size);

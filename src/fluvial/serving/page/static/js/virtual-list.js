@@ -17,15 +17,19 @@ export class VirtualList {
     this.active = 0;
     this.toEnd = false;
     this.rows = h("div", { class: "rows", role: "presentation" });
-    this.element = h("div", {
-      class: "virtual",
-      role: "listbox",
-      tabindex: "0",
-      "aria-label": label,
-      "aria-multiselectable": "true",
-      onscroll: () => this.schedule(),
-      onkeydown: (event) => this.key(event),
-    }, this.rows);
+    this.element = h(
+      "div",
+      {
+        class: "virtual",
+        role: "listbox",
+        tabindex: "0",
+        "aria-label": label,
+        "aria-multiselectable": "true",
+        onscroll: () => this.schedule(),
+        onkeydown: (event) => this.key(event),
+      },
+      this.rows,
+    );
     this.resized = new ResizeObserver(() => this.schedule());
     this.resized.observe(this.element);
   }

@@ -28,7 +28,12 @@ export class Readout {
         const [row, label] = [rows[i], keyLabel(one.key)];
         const swatch = h("span", { class: "swatch", "aria-hidden": "true" });
         swatch.style.backgroundColor = colours.get(one.joined);
-        const state = row < 0 ? h("span", { class: "tag" }, "no row") : one.columns.final[row] ? null : h("span", { class: "tag early" }, "early");
+        const state =
+          row < 0
+            ? h("span", { class: "tag" }, "no row")
+            : one.columns.final[row]
+              ? null
+              : h("span", { class: "tag early" }, "early");
         return h(
           "tr",
           {},
@@ -38,8 +43,13 @@ export class Readout {
         );
       }),
     );
-    const values = (one, row) => (row < 0 ? "no row" : columns.map((column) => `${column.name} ${valueText(one.columns[column.name][row], column)}`).join(", "));
+    const values = (one, row) =>
+      row < 0
+        ? "no row"
+        : columns.map((column) => `${column.name} ${valueText(one.columns[column.name][row], column)}`).join(", ");
     /** For screen readers. */
-    this.text = [this.caption.textContent, ...frame.series.map((one, i) => `${keyLabel(one.key)}: ${values(one, rows[i])}`)].join(". ");
+    this.text = [this.caption.textContent, ...frame.series.map((one, i) => `${keyLabel(one.key)}: ${values(one, rows[i])}`)].join(
+      ". ",
+    );
   }
 }

@@ -29,13 +29,19 @@ export class ChartStack {
   show(content) {
     this.content = content;
     const { step, series, columns, colours, from, to } = content;
-    this.frame = frameOf(series, columns.map(({ name }) => name), step);
+    this.frame = frameOf(
+      series,
+      columns.map(({ name }) => name),
+      step,
+    );
     const panels = panelsOf(columns, series, content.splitBy ?? -1).map((panel, i) => ({ ...panel, isFirst: i === 0 }));
     const layout = JSON.stringify(panels.map(({ id, isCount }) => [id, isCount]));
     if (layout !== this.layout) this.createCharts(panels);
     this.layout = layout;
     panels.forEach((panel, i) => {
-      const units = new Set(panel.columns[0].field === "value" && !panel.isCount ? panel.series.map((joined) => content.units?.get(joined)) : []);
+      const units = new Set(
+        panel.columns[0].field === "value" && !panel.isCount ? panel.series.map((joined) => content.units?.get(joined)) : [],
+      );
       refresh(this.charts[i].caption, caption(this.frame, panel, [...units].filter(Boolean).join(", ")));
       this.charts[i].plot.show(() => linesOf(this.frame, panel, colours), { from, to });
     });
@@ -64,7 +70,10 @@ export class ChartStack {
       });
       return { plot, caption: h("figcaption") };
     });
-    replace(this.panelsElement, this.charts.map((chart) => h("figure", { class: "panel" }, chart.caption, chart.plot.element)));
+    replace(
+      this.panelsElement,
+      this.charts.map((chart) => h("figure", { class: "panel" }, chart.caption, chart.plot.element)),
+    );
   }
 
   /** All value axes are as wide as the widest one, so that the charts are aligned. */

@@ -1,13 +1,29 @@
 // Completion of keywords, functions, tables and columns.
 
-import { autocompletion, ifNotIn, keywordCompletionSource, schemaCompletionSource } from "../../vendor/codemirror/codemirror.min.js";
+import {
+  autocompletion,
+  ifNotIn,
+  keywordCompletionSource,
+  schemaCompletionSource,
+} from "../../vendor/codemirror/codemirror.min.js";
 import { dialect } from "./language.js";
 import { FUNCTIONS, quoteName } from "./words.js";
 
 const TEXTS = ["String", "LineComment", "BlockComment"];
 // The place of a table's name. In `extract(year FROM x)` and `IS DISTINCT FROM x`, an expression follows.
 const TABLE_POSITION = /(?<!\bdistinct\s+|\bextract\s*\(\s*\w+\s+)\b(from|join)\s+[\p{L}\d_]*$/iu;
-const TABLE_FUNCTIONS = new Set(["fill_gaps", "generate_series", "hold", "hop", "increase", "range", "resample", "session", "tumble", "unnest"]);
+const TABLE_FUNCTIONS = new Set([
+  "fill_gaps",
+  "generate_series",
+  "hold",
+  "hop",
+  "increase",
+  "range",
+  "resample",
+  "session",
+  "tumble",
+  "unnest",
+]);
 const FUNCTION_OPTIONS = FUNCTIONS.map((label) => ({ label, detail: "function" }));
 
 const expectsTable = ({ state, pos }) => TABLE_POSITION.test(state.sliceDoc(Math.max(0, pos - 200), pos));
@@ -16,7 +32,9 @@ const describeColumns = (table) => table.columns.map(({ name, type }) => describ
 
 /** An extension of the editor. A table is {name, columns: [{name, type}]}. */
 export function completeWith(tables) {
-  const schema = Object.fromEntries(tables.map((table) => [table.name, { self: describeName(table.name, "table"), children: describeColumns(table) }]));
+  const schema = Object.fromEntries(
+    tables.map((table) => [table.name, { self: describeName(table.name, "table"), children: describeColumns(table) }]),
+  );
 
   // CodeMirror itself only completes a column after its table or alias and a dot.
   function completeExpression(context) {
@@ -26,7 +44,9 @@ export function completeWith(tables) {
     const columns = (namedTables.length ? namedTables : tables).flatMap(describeColumns);
     const word = context.matchBefore(/[\p{L}\d_]+/u);
     if (!word && !context.explicit) return null;
-    const options = expectsTable(context) ? FUNCTION_OPTIONS.filter(({ label }) => TABLE_FUNCTIONS.has(label)) : [...columns, ...FUNCTION_OPTIONS];
+    const options = expectsTable(context)
+      ? FUNCTION_OPTIONS.filter(({ label }) => TABLE_FUNCTIONS.has(label))
+      : [...columns, ...FUNCTION_OPTIONS];
     return { from: word?.from ?? context.pos, options };
   }
 

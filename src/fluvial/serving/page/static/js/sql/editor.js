@@ -15,14 +15,28 @@ const THEME = EditorView.theme({
   ".cm-cursor": { borderLeftColor: "var(--ink)" },
   ".cm-placeholder": { color: "var(--muted)" },
   ".cm-selectionBackground": { background: "color-mix(in srgb, var(--accent) 22%, transparent) !important" },
-  ".cm-tooltip": { background: "var(--raised)", border: "1px solid var(--edge)", borderRadius: "var(--radius)", boxShadow: "var(--shadow)" },
+  ".cm-tooltip": {
+    background: "var(--raised)",
+    border: "1px solid var(--edge)",
+    borderRadius: "var(--radius)",
+    boxShadow: "var(--shadow)",
+  },
   ".cm-tooltip.cm-tooltip-autocomplete > ul": { font: "12.5px var(--mono)", maxHeight: "16em" },
-  ".cm-tooltip.cm-tooltip-autocomplete > ul > li": { display: "flex", justifyContent: "space-between", gap: "16px", padding: "4px 8px" },
+  ".cm-tooltip.cm-tooltip-autocomplete > ul > li": {
+    display: "flex",
+    justifyContent: "space-between",
+    gap: "16px",
+    padding: "4px 8px",
+  },
   ".cm-tooltip-autocomplete ul li[aria-selected]": { background: "var(--accent-soft)", color: "var(--ink)" },
   ".cm-completionMatchedText": { color: "var(--accent)", fontWeight: "600", textDecoration: "none" },
   ".cm-completionDetail": { color: "var(--muted)", fontStyle: "normal" },
   // CodeMirror's own underline is a data URL, which the content security policy forbids.
-  ".cm-lintRange-error": { background: "var(--bad-soft)", textDecoration: "underline wavy var(--bad)", textUnderlineOffset: "3px" },
+  ".cm-lintRange-error": {
+    background: "var(--bad-soft)",
+    textDecoration: "underline wavy var(--bad)",
+    textUnderlineOffset: "3px",
+  },
   ".cm-diagnostic": { maxWidth: "min(560px, 90vw)" },
   ...Object.fromEntries(Object.entries(COLOURS).map(([kind, color]) => [`.${kind}`, { color }])),
 });
@@ -31,7 +45,10 @@ const THEME = EditorView.theme({
 function typeOverSelection({ inputType, data }, view) {
   const { state } = view;
   if (inputType !== "insertText" || !data || state.selection.main.empty) return false;
-  view.dispatch(codemirror.insertBracket(state, data) ?? state.update(state.replaceSelection(data), { userEvent: "input.type", scrollIntoView: true }));
+  view.dispatch(
+    codemirror.insertBracket(state, data) ??
+      state.update(state.replaceSelection(data), { userEvent: "input.type", scrollIntoView: true }),
+  );
   return true;
 }
 
@@ -42,7 +59,11 @@ export class Editor {
       return true;
     };
     // Without a list of completions, Tab leaves the editor.
-    const keys = [{ key: "Ctrl-Enter", run }, { key: "Meta-Enter", run }, { key: "Tab", run: codemirror.acceptCompletion }];
+    const keys = [
+      { key: "Ctrl-Enter", run },
+      { key: "Meta-Enter", run },
+      { key: "Tab", run: codemirror.acceptCompletion },
+    ];
     this.completion = new Compartment();
     this.view = new EditorView({
       // In a shadow root CodeMirror uses a constructed style sheet. Elsewhere it adds a <style>, which the policy forbids.
@@ -58,7 +79,12 @@ export class Editor {
         codemirror.bracketMatching(),
         codemirror.closeBrackets(),
         codemirror.placeholder("SELECT …"),
-        codemirror.keymap.of([...keys, ...codemirror.closeBracketsKeymap, ...codemirror.defaultKeymap, ...codemirror.historyKeymap]),
+        codemirror.keymap.of([
+          ...keys,
+          ...codemirror.closeBracketsKeymap,
+          ...codemirror.defaultKeymap,
+          ...codemirror.historyKeymap,
+        ]),
         EditorView.domEventHandlers({ beforeinput: typeOverSelection }),
         EditorView.lineWrapping,
         EditorView.contentAttributes.of({ "aria-label": "Statement" }),

@@ -43,7 +43,11 @@ export async function loadFleet(table, prefix, onProgress, signal) {
 async function listSeries(table, prefix, most, signal) {
   let [entries, cursor] = [[], null];
   do {
-    const page = await getJson("/v1/series", { table: table.name, prefix: joinKey([prefix]), limit: Math.min(CATALOGUE_PAGE, most - entries.length), cursor }, signal);
+    const page = await getJson(
+      "/v1/series",
+      { table: table.name, prefix: joinKey([prefix]), limit: Math.min(CATALOGUE_PAGE, most - entries.length), cursor },
+      signal,
+    );
     [entries, cursor] = [entries.concat(page.series), page.next];
   } while (cursor && entries.length < most);
   return { entries: entries.filter((entry) => entry.last_seen || !table.step_ms), isComplete: !cursor };
@@ -52,7 +56,8 @@ async function listSeries(table, prefix, most, signal) {
 /** Sort by `valueOf`, whose values have a type, and equal ones by their keys. Missing values come last in both directions. */
 export function sortDevices(devices, valueOf, { type, isDescending }) {
   const entries = devices.map((device) => ({ device, value: valueOf(device) ?? null }));
-  const compare = (a, b) => (a === null || b === null ? (a === null) - (b === null) : (isDescending ? -1 : 1) * compareValues(a, b, type));
+  const compare = (a, b) =>
+    a === null || b === null ? (a === null) - (b === null) : (isDescending ? -1 : 1) * compareValues(a, b, type);
   entries.sort((a, b) => compare(a.value, b.value) || compareValues(a.device.joined, b.device.joined));
   return entries.map(({ device }) => device);
 }

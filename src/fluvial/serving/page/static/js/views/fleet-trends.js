@@ -34,12 +34,34 @@ export function trendsOf(history, to, earlier) {
     title: () => `${name}, ${duration(Math.ceil((to - first) / history.step_ms) * history.step_ms)}`,
     async read(keys, signal) {
       for (const key of batchesOf(keys.filter((joined) => !readKeys.has(joined)))) {
-        const { series } = await queryColumns({ table: history.name, key, from: rfc3339(from), to: rfc3339(to + 1), order: "oldest", columns: `${history.time},${name}` }, signal);
-        for (const one of series) points.set(joinKey(one.key), one.columns[history.time].map((time, row) => [timeOf(time), one.columns[name][row]]));
+        const { series } = await queryColumns(
+          {
+            table: history.name,
+            key,
+            from: rfc3339(from),
+            to: rfc3339(to + 1),
+            order: "oldest",
+            columns: `${history.time},${name}`,
+          },
+          signal,
+        );
+        for (const one of series)
+          points.set(
+            joinKey(one.key),
+            one.columns[history.time].map((time, row) => [timeOf(time), one.columns[name][row]]),
+          );
         for (const joined of key) readKeys.add(joined);
         first = Math.min(first, ...series.map((one) => timeOf(one.columns[history.time][0]) ?? to));
       }
     },
-    draw: (joined) => sparkline(points.get(joined)?.filter(([time]) => time >= first) ?? [], { from: first, to, step: history.step_ms, base: role === "count" ? 0 : undefined, width: 120, height: 22 }),
+    draw: (joined) =>
+      sparkline(points.get(joined)?.filter(([time]) => time >= first) ?? [], {
+        from: first,
+        to,
+        step: history.step_ms,
+        base: role === "count" ? 0 : undefined,
+        width: 120,
+        height: 22,
+      }),
   };
 }

@@ -1,34 +1,29 @@
 // Fleet: the latest values of all devices, to sort and search, and which devices are silent.
 
 import { Problem } from "../api.js";
-import { cell, columnHead, dataTable, sortingHead } from "../cells.js";
 import { entitle, h, refresh, replace } from "../dom.js";
 import { save, spreadsheetCsv } from "../export.js";
 import { Follower } from "../follower.js";
 import { integer, plural } from "../format.js";
-import { keyLabel } from "../keys.js";
 import { changed, go, link, parameter, settle } from "../router.js";
-import { quoteName } from "../sql/words.js";
 import { empty, failed } from "../states.js";
 import { declaration, fleetViews, tableNamed, tables } from "../tables.js";
-import { MINUTE, duration, instant, parseSpan, rfc3339, spanLabel, zone } from "../time.js";
+import { MINUTE, parseSpan, rfc3339, spanLabel } from "../time.js";
 import { followZone } from "../zone-choice.js";
 import { loadFleet, sortDevices } from "./fleet-data.js";
+import { PAGE, SEEN, drawDevices } from "./fleet-table.js";
 import { historyOf, trendsOf } from "./fleet-trends.js";
 import { select } from "./choices.js";
-import { columnsOf, rowCell } from "./view-rows.js";
+import { columnsOf } from "./view-rows.js";
 
 export const title = "Fleet";
 export const isOffered = (declared) => fleetViews(declared.views).length > 0;
 export const mount = (root) => new FleetView(root);
 
-const PAGE = 50;
 const SILENCES = ["1m", "5m", "15m", "1h", "6h", "24h", "7d", "30d", "90d"];
 // Larger fleets are only read again on request.
 const MOST_FOLLOWED_DEVICES = 2000;
 const PAUSE_MS = 5000;
-// No column can have this name.
-const SEEN = ":seen";
 
 class FleetView {
   constructor(root) {
@@ -38,7 +33,14 @@ class FleetView {
     this.body = h("div", { class: "viewbody" });
     this.follower = new Follower(this.body);
     const oninput = () => settle(changed({ find: this.search.value, page: null }));
-    this.search = h("input", { type: "search", placeholder: "Find", "aria-label": "Find devices", autocomplete: "off", spellcheck: "false", oninput });
+    this.search = h("input", {
+      type: "search",
+      placeholder: "Find",
+      "aria-label": "Find devices",
+      autocomplete: "off",
+      spellcheck: "false",
+      oninput,
+    });
     const csv = h("button", { type: "button", onclick: () => this.download() }, "CSV");
     this.foot = h("footer", { class: "taken" }, h("span", { class: "group" }, h("span", { class: "label" }, "Download"), csv));
     const head = h("header", { class: "viewhead" }, h("div", { class: "titleline" }, this.heading, this.follower.mark));
@@ -68,7 +70,10 @@ class FleetView {
       repeats: ({ devices = [] }) => devices.length <= MOST_FOLLOWED_DEVICES,
       fail: (problem) => {
         this.fleet = null;
-        replace(this.body, failed(problem, () => this.follower.readNow()));
+        replace(
+          this.body,
+          failed(problem, () => this.follower.readNow()),
+        );
       },
     });
   }
@@ -78,16 +83,27 @@ class FleetView {
     const table = name === null ? null : await tableNamed(name);
     const [known, { views }] = await Promise.all([tables(), declaration()]);
     signal.throwIfAborted();
-    const choices = fleetViews(views).map((view) => view.name).filter((one) => known.has(one));
+    const choices = fleetViews(views)
+      .map((view) => view.name)
+      .filter((one) => known.has(one));
     if (!table) return { choices };
-    if (!table.series) throw new Problem(400, "No fleet", `${name} has neither one row for each key nor a regular time.`, "Choose another view.");
+    if (!table.series)
+      throw new Problem(400, "No fleet", `${name} has neither one row for each key nor a regular time.`, "Choose another view.");
     followZone(table.zone);
     const onProgress = (done, all) => {
-      if (!this.fleet && !signal.aborted) replace(this.body, h("div", { class: "state" }, `Loading devices: ${integer(done)} of ${integer(all)}`));
+      if (!this.fleet && !signal.aborted)
+        replace(this.body, h("div", { class: "state" }, `Loading devices: ${integer(done)} of ${integer(all)}`));
     };
     // Devices become silent while nothing else changes.
     const minute = Math.floor(Date.now() / MINUTE);
-    return { choices, table, prefix, minute, history: historyOf(table, known), ...(await loadFleet(table, prefix, onProgress, signal)) };
+    return {
+      choices,
+      table,
+      prefix,
+      minute,
+      history: historyOf(table, known),
+      ...(await loadFleet(table, prefix, onProgress, signal)),
+    };
   }
 
   useFleet(fleet) {
@@ -121,8 +137,14 @@ class FleetView {
     this.fields = table.key;
     this.columns = columnsOf(table).filter(({ name }) => ![...table.key, table.time, "window_end", "final"].includes(name));
     const find = (params.get("find") ?? "").toLowerCase();
-    const textsOf = ({ joined, key, row }) => [joined, ...key, ...this.columns.filter(({ type }) => type === "text").map(({ name }) => String(row[name] ?? ""))];
-    const matches = find ? devices.filter((device) => textsOf(device).some((text) => text.toLowerCase().includes(find))) : devices;
+    const textsOf = ({ joined, key, row }) => [
+      joined,
+      ...key,
+      ...this.columns.filter(({ type }) => type === "text").map(({ name }) => String(row[name] ?? "")),
+    ];
+    const matches = find
+      ? devices.filter((device) => textsOf(device).some((text) => text.toLowerCase().includes(find)))
+      : devices;
     const sortable = [...columnsOf(table), { name: SEEN, type: "number" }];
     const findColumn = (text) => sortable.find(({ name }) => name === text.replace(/^-/, ""));
     const sorted = parameter(params, "sort", findColumn, `a column of ${table.name}`) ?? findColumn(this.fields[0] ?? SEEN);
@@ -136,78 +158,73 @@ class FleetView {
     const pages = Math.max(1, Math.ceil(this.listed.length / PAGE));
     const page = Math.min(pages, Math.max(1, Number.parseInt(params.get("page"), 10) || 1));
     const shown = this.listed.slice((page - 1) * PAGE, page * PAGE);
-    const draw = () => refresh(this.list, this.notes(), shown.length ? [this.table(shown), this.pager(page, pages, silence)] : this.nothing());
+    const draw = () => refresh(this.list, drawDevices(this, shown, { page, pages, silence }));
     draw();
     // The values are correct without their trends.
     this.readingTrends?.abort();
     this.readingTrends = new AbortController();
-    await fleet.trends?.read(shown.map(({ joined }) => joined), this.readingTrends.signal).catch(() => null);
+    await fleet.trends
+      ?.read(
+        shown.map(({ joined }) => joined),
+        this.readingTrends.signal,
+      )
+      .catch(() => null);
     if (this.params === params && this.fleet === fleet) draw();
   }
 
   showHead(silence, matches) {
     const { table } = this.fleet;
     const silent = matches.filter(this.isSilent).length;
-    const summary = this.isStale ? `all silent${silent ? `, ${integer(silent)} stopped earlier` : ""}` : `${integer(silent)} silent`;
+    const summary = this.isStale
+      ? `all silent${silent ? `, ${integer(silent)} stopped earlier` : ""}`
+      : `${integer(silent)} silent`;
     entitle(`Fleet: ${table.name}`);
-    refresh(this.heading, h("h1", {}, title, h("small", {}, plural(matches.length, "series", "series"))), h("span", { class: `tag ${silent || this.isStale ? "bad" : ""}`, role: "status" }, summary));
+    refresh(
+      this.heading,
+      h("h1", {}, title, h("small", {}, plural(matches.length, "series", "series"))),
+      h("span", { class: `tag ${silent || this.isStale ? "bad" : ""}`, role: "status" }, summary),
+    );
     const names = [...new Set([...this.fleet.choices, table.name])];
     refresh(
       this.controls,
-      select("View", "table", table.name, names.map((name) => [name, name]), (name) => go(link("fleet", { table: name }))),
-      select("Silent after", "silent", silence.text, silence.options.map((text) => [text, spanLabel(text)])),
-      h("label", { class: "choice" }, h("input", { type: "checkbox", name: "only", checked: this.params.has("only"), onchange: (event) => go(changed({ only: event.target.checked ? "silent" : null, page: null })) }), this.isStale ? "Only stopped earlier" : "Only silent"),
+      select(
+        "View",
+        "table",
+        table.name,
+        names.map((name) => [name, name]),
+        (name) => go(link("fleet", { table: name })),
+      ),
+      select(
+        "Silent after",
+        "silent",
+        silence.text,
+        silence.options.map((text) => [text, spanLabel(text)]),
+      ),
+      h(
+        "label",
+        { class: "choice" },
+        h("input", {
+          type: "checkbox",
+          name: "only",
+          checked: this.params.has("only"),
+          onchange: (event) => go(changed({ only: event.target.checked ? "silent" : null, page: null })),
+        }),
+        this.isStale ? "Only stopped earlier" : "Only silent",
+      ),
     );
-  }
-
-  notes() {
-    const { table, devices, isComplete, newest } = this.fleet;
-    const statement = `FROM ${quoteName(table.name)} ORDER BY ${quoteName(table.time)} LIMIT 100`;
-    return h(
-      "div",
-      {},
-      isComplete ? null : h("p", { class: "verdict warn" }, `Only the first ${integer(devices.length)} series were read. Enter the beginning of a key to read others, or `, h("a", { href: link("sql", { sql: statement }) }, "use SQL"), "."),
-      this.isStale ? h("p", { class: "verdict warn" }, `Nothing has arrived from any device for ${duration(Date.now() - newest)}.`) : null,
-    );
-  }
-
-  table(shown) {
-    const { table, history, trends, newest } = this.fleet;
-    const head = (name, text, type) => sortingHead({ name, text, type }, { column: this.sort, isDescending: this.isDescending }, (sort) => changed({ sort, page: null }));
-    const heads = [this.fields.map((name) => head(name, name)), this.columns.map(({ name, type }) => head(name, name, type)), head(SEEN, `${table.step_ms ? "Newest window until" : "Latest event"} (${zone()})`), trends ? columnHead(trends.title()) : null];
-    const rows = shown.map((device) => {
-      const { key, joined, row, seen } = device;
-      const behind = duration(newest - seen);
-      const chart = link("views", { table: (history ?? table).name, key: joined });
-      return h(
-        "tr",
-        { class: this.isSilent(device) ? "silent" : null },
-        key.map((part, i) => (i ? cell(row[table.key[i]]) : h("th", { scope: "row", class: "text" }, h("a", { href: chart }, keyLabel([part]))))),
-        this.columns.map((column) => rowCell(row, column)),
-        h("td", { class: "time" }, instant(seen - (seen % 1000)), this.isSilent(device) ? h("span", { class: "tag bad" }, this.isStale ? `stopped ${behind} earlier` : `silent for ${behind}`) : null),
-        trends ? h("td", { class: "trend" }, trends.draw(joined)) : null,
-      );
-    });
-    return dataTable("fleet", "Devices", heads, rows);
-  }
-
-  pager(page, pages, silence) {
-    const step = (to, text) => (to >= 1 && to <= pages ? h("a", { href: changed({ page: to }) }, text) : null);
-    const range = `${integer((page - 1) * PAGE + 1)}–${integer(Math.min(page * PAGE, this.listed.length))} of ${integer(this.listed.length)}`;
-    return h("p", { class: "facts" }, pages > 1 ? [h("span", {}, range), step(page - 1, "‹ Previous"), step(page + 1, "Next ›")] : null, h("span", {}, `A series ${this.isStale ? "has stopped earlier" : "is silent"} if it is more than ${spanLabel(silence.text)} behind the newest one`));
-  }
-
-  nothing() {
-    const { table, devices, prefix } = this.fleet;
-    if (!devices.length && !prefix) return empty("No devices yet", `The devices of ${table.name} appear here as soon as events arrive, while this runs:`, h("code", {}, "fluvial run"));
-    const noneSilent = this.isStale ? "No device stopped earlier" : "No silent devices";
-    return empty(this.params.has("only") ? noneSilent : "No such device", "No series matches.", h("a", { class: "button", href: changed({ find: null, only: null }) }, "Show all"));
   }
 
   download() {
     const names = [...this.fields, ...this.columns.map(({ name }) => name)];
-    const rows = this.listed.map((device) => [...names.map((name) => device.row[name]), rfc3339(device.seen), this.isSilent(device)]);
-    save(new Blob([spreadsheetCsv([[...names, "last_seen", "silent"], ...rows])], { type: "text/csv" }), `${this.fleet.name}.csv`);
+    const rows = this.listed.map((device) => [
+      ...names.map((name) => device.row[name]),
+      rfc3339(device.seen),
+      this.isSilent(device),
+    ]);
+    save(
+      new Blob([spreadsheetCsv([[...names, "last_seen", "silent"], ...rows])], { type: "text/csv" }),
+      `${this.fleet.name}.csv`,
+    );
   }
 
   unmount() {

@@ -20,7 +20,7 @@ import { overviewRange } from "./overview-range.js";
 import { Overview } from "./overview.js";
 import { definitionOf, lineageOf, stepList } from "./view-plan.js";
 import { ViewResult } from "./view-result.js";
-import { isReadByTime, numbersOf, queryOf } from "./view-rows.js";
+import { numbersOf, queryOf } from "./view-rows.js";
 import { readSelection } from "./view-selection.js";
 import { chosenOrder, rankingStatement, selectionStatement } from "./view-statements.js";
 
@@ -203,8 +203,8 @@ class MaterializedView {
       table,
       { range: isAll ? { text: "all" } : asked, shown, presets: spansOf(resolutions[0] ?? table) },
       selectionStatement(source, keys, queried),
+      lines ? columnChoices(numbersOf(table), chosen) : null,
       resolutionChoice(selection),
-      isReadByTime(table) ? columnChoices(numbersOf(table), chosen) : null,
       lines?.series.length > 1 && lines.labels.length > 1 ? splitChoice(lines.labels, params) : null,
       params.has("key") ? h("a", { href: changed({ key: null }) }, "Show all keys") : null,
     );
@@ -212,7 +212,7 @@ class MaterializedView {
 
   /** Each control keeps its place, also while it is absent, so that none gets the focus of another. */
   showToolbar(table, ranges, sql, ...controls) {
-    const range = table.time ? [h("span", { class: "unit" }, `Range of ${table.time}`), rangeBar(ranges)] : null;
+    const range = table.time ? rangeBar({ ...ranges, column: table.time }) : null;
     const slots = [range, ...controls, h("a", { href: link("sql", { sql }) }, "Filter and sort with SQL")];
     refresh(
       this.toolbar,

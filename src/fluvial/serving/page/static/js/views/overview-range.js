@@ -16,7 +16,11 @@ export function overviewRange(table, params, series) {
   const asked = table.time ? rangeOf(params, DEFAULT_SPAN) : {};
   // The catalogue has local times as if they were UTC.
   const locate = (ms) => (hasLocalTimes(table) ? fromWall(ms) : ms);
-  const hoursOf = (name) => series.map((one) => millis(one[name])).filter((ms) => !Number.isNaN(ms)).map(locate);
+  const hoursOf = (name) =>
+    series
+      .map((one) => millis(one[name]))
+      .filter((ms) => !Number.isNaN(ms))
+      .map(locate);
   const [first, last] = [Math.min(...hoursOf("first_seen")), Math.max(...hoursOf("last_seen"))];
   const end = first <= last ? Math.max(last + HOUR, endOfRow(table, last)) : -Infinity;
   const presets = first < end ? SPANS : ["all"];
@@ -25,6 +29,7 @@ export function overviewRange(table, params, series) {
   const to = Math.min(end, Math.ceil(Date.now() / HOUR) * HOUR);
   const from = to - asked.span;
   const isWhole = !(first < end) || asked.span === Infinity || (asked.isDefault && from <= first);
-  if (isWhole) return { range: {}, controls: { range: { text: "all" }, shown: first < end ? { from: first, to: end } : null, presets } };
+  if (isWhole)
+    return { range: {}, controls: { range: { text: "all" }, shown: first < end ? { from: first, to: end } : null, presets } };
   return { range: { from }, controls: { range: asked, shown: { from, to }, presets } };
 }

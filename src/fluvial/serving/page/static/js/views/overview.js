@@ -103,8 +103,9 @@ export class Overview {
       setTimeout(() => limit.abort(new Problem(408, "", `Reading all rows takes over ${seconds} s.`)), seconds * SECOND);
     const running = runSql({ ...request, max_read: maxRead }, AbortSignal.any([signal, limit.signal]));
     const summary = parseSummary(await running.finally(() => clearTimeout(timer)));
-    const hasRepeatedKeys = summary.keyCount > 0 && summary.keyCount < summary.rowCount;
-    if (hasRepeatedKeys && isReadByTime(subject.table)) summary.leaders = await readLeaders(subject, summary, signal);
+    // Lines need several rows of each key. Otherwise bars compare the keys.
+    const hasSeries = summary.keyCount > 0 && summary.rowCount >= 2 * summary.keyCount;
+    if (hasSeries && isReadByTime(subject.table)) summary.leaders = await readLeaders(subject, summary, signal);
     if (summary.rowCount > MOST_FOLLOWED_ROWS) this.#snapshots.set(request.sql, Object.assign(summary, { at: began }));
     return summary;
   }
@@ -135,7 +136,7 @@ export class Overview {
       range.from === undefined ? null : h("span", {}, "In this range:"),
       figure(rowCount, "row"),
       hasRepeatedKeys ? figure(keyCount, "key") : null,
-      times ? h("span", {}, `${table.time} from ${times.join(" to ")}`) : null,
+      times ? h("span", {}, `${table.time} from `, h("time", {}, times[0]), " to ", h("time", {}, times[1])) : null,
     );
     const extreme = `${nameExtreme(columnNamed(order.column).type, order)} values of ${order.column}`;
     const listed = hasRepeatedKeys

@@ -27,16 +27,41 @@ export function timeSeriesOf({ columns, rows }, { step, mostColumns = MOST_COLUM
   const hasRepeats = groups.some(([, group]) => new Set(group.map(({ at }) => at)).size < group.length);
   if (hasRepeats || groups.every(([, group]) => group.length < 2)) return null;
   // A result can have a name twice.
-  const named = numbers.map((i) => ({ position: i, name: columns.findIndex(({ name }) => name === columns[i].name) === i ? columns[i].name : `${columns[i].name} (${i + 1})` }));
+  const named = numbers.map((i) => ({
+    position: i,
+    name: columns.findIndex(({ name }) => name === columns[i].name) === i ? columns[i].name : `${columns[i].name} (${i + 1})`,
+  }));
   const series = groups.slice(0, MOST_SERIES).map(([joined, group]) => {
     group.sort((a, b) => a.at - b.at);
     const values = named.map(({ position, name }) => [` ${name}`, group.map(({ row }) => row[position])]);
-    return { joined, key: keys.map((i) => keyPart(group[0].row[i])), columns: { time: group.map(({ at }) => at), final: group.map(({ row }) => row[final] !== false), ...Object.fromEntries(values) } };
+    return {
+      joined,
+      key: keys.map((i) => keyPart(group[0].row[i])),
+      columns: {
+        time: group.map(({ at }) => at),
+        final: group.map(({ row }) => row[final] !== false),
+        ...Object.fromEntries(values),
+      },
+    };
   });
-  const [from, to] = [Math.min(...series.map((one) => one.columns.time[0])), Math.max(...series.map((one) => one.columns.time.at(-1)))];
+  const [from, to] = [
+    Math.min(...series.map((one) => one.columns.time[0])),
+    Math.max(...series.map((one) => one.columns.time.at(-1))),
+  ];
   // The space before each name keeps it apart from "time" and "final".
   const drawn = named.map(({ position, name }) => ({ role: "other", ...columns[position], name: ` ${name}` }));
-  return from < to ? { step, hasDates: columns[time].type === "date", labels: keys.map((i) => columns[i].name), series, columns: drawn, from, to, omitted: groups.length - series.length } : null;
+  return from < to
+    ? {
+        step,
+        hasDates: columns[time].type === "date",
+        labels: keys.map((i) => columns[i].name),
+        series,
+        columns: drawn,
+        from,
+        to,
+        omitted: groups.length - series.length,
+      }
+    : null;
 }
 
 /**
@@ -54,8 +79,17 @@ export function barsOf({ columns, rows }, describePart = (count) => `the first $
     const bar = h("span", { class: "bar" });
     Object.assign(bar.style, { marginLeft: share(Math.min(0, values[i]) - low), width: share(Math.abs(values[i])) });
     const label = keyLabel(columns.slice(0, value).map((column, position) => valueText(row[position], column)));
-    return [h("span", { class: "name", title: label }, label), h("span", { class: "track" }, bar), h("span", { class: "n" }, valueText(row[value], columns[value]))];
+    return [
+      h("span", { class: "name", title: label }, label),
+      h("span", { class: "track" }, bar),
+      h("span", { class: "n" }, valueText(row[value], columns[value])),
+    ];
   });
   const note = rows.length > MOST_BARS ? h("span", { class: "unit" }, describePart(MOST_BARS)) : null;
-  return h("figure", { class: "panel" }, h("figcaption", {}, h("span", { class: "title" }, columns[value].name, note)), h("div", { class: "bars" }, bars));
+  return h(
+    "figure",
+    { class: "panel" },
+    h("figcaption", {}, h("span", { class: "title" }, columns[value].name, note)),
+    h("div", { class: "bars" }, bars),
+  );
 }

@@ -33,13 +33,24 @@ function describeStoredTable(table) {
 
 async function readTables() {
   const [known, { stored_tables: stored }] = await Promise.all([tables(), declaration()]);
-  const declared = [...[...known.values()].filter(({ isDeclared }) => isDeclared).map(describeTable), ...stored.map(describeStoredTable)];
+  const declared = [
+    ...[...known.values()].filter(({ isDeclared }) => isDeclared).map(describeTable),
+    ...stored.map(describeStoredTable),
+  ];
   return declared.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
 }
 
 function tableEntry({ name, columns, example }) {
-  const items = columns.map((column) => h("li", {}, h("span", { class: "name" }, column.name), h("span", { class: "unit" }, column.type)));
-  return h("details", {}, h("summary", {}, name), h("ul", {}, items), h("a", { href: link("sql", { sql: example }) }, "Show some rows"));
+  const items = columns.map((column) =>
+    h("li", {}, h("span", { class: "name" }, column.name), h("span", { class: "unit" }, column.type)),
+  );
+  return h(
+    "details",
+    {},
+    h("summary", {}, name),
+    h("ul", {}, items),
+    h("a", { href: link("sql", { sql: example }) }, "Show some rows"),
+  );
 }
 
 export class SqlSidebar {
@@ -76,8 +87,14 @@ export class SqlSidebar {
       this.element.dispatchEvent(new Event("picked"));
       this.onRecall(sql);
     };
-    const items = readHistory().map((sql) => h("li", {}, h("button", { type: "button", title: sql, onclick: () => recall(sql) }, h("code", {}, sql))));
-    const clearButton = h("button", { type: "button", class: "quiet", "aria-label": "Clear the history", onclick: clear }, "Clear");
+    const items = readHistory().map((sql) =>
+      h("li", {}, h("button", { type: "button", title: sql, onclick: () => recall(sql) }, h("code", {}, sql))),
+    );
+    const clearButton = h(
+      "button",
+      { type: "button", class: "quiet", "aria-label": "Clear the history", onclick: clear },
+      "Clear",
+    );
     this.history.hidden = !items.length;
     replace(this.history, h("header", {}, h("h2", {}, "History"), clearButton), h("ol", {}, items));
   }

@@ -39,11 +39,11 @@ export function mount(root) {
   const follower = new Follower(body);
   const head = h("header", { class: "viewhead" }, h("div", { class: "titleline" }, h("h1", {}, title), follower.mark));
   replace(root, h("div", { class: "page wide" }, head, follower.notice, body));
-  const [summary, letters, flow, accounts] = Array.from({ length: 4 }, () => h("section"));
+  const [summary, letters, views, flow, accounts] = Array.from({ length: 5 }, () => h("section"));
   let graph = null;
 
   function show({ status, nodes, firing }) {
-    replace(body, summary, letters, flow, accounts);
+    replace(body, summary, letters, views, flow, accounts);
     if (JSON.stringify(nodes) !== JSON.stringify(graph?.nodes)) {
       graph?.close();
       graph = new Graph(nodes);
@@ -52,11 +52,18 @@ export function mount(root) {
     const seconds = status.seconds_since_last;
     const rates = seconds ? `, with the rates of the last ${duration(seconds * 1000)}` : "";
     const observed = h("p", { class: "facts observed" }, `Observed at ${clockTime(millis(status.at))} ${zone()}${rates}`);
-    refresh(summary, h("div", {}, verdict(status), alertCount(firing)), servers(status), observed, viewStates(status));
+    refresh(summary, h("div", {}, verdict(status), alertCount(firing)), servers(status), observed);
+    refresh(views, viewStates(status));
     refresh(letters, deadLetterTable(status.inspection.dead_letter_reasons, nodes));
     // Each view repeats the ledger of its tables.
     const ledger = h("details", {}, h("summary", {}, "Counts for each view"), ledgerTable(status));
-    const records = h("section", {}, h("h2", {}, "What happened to the records"), h("p", { class: "facts" }, LEDGER_LEGEND), ledger);
+    const records = h(
+      "section",
+      {},
+      h("h2", {}, "What happened to the records"),
+      h("p", { class: "facts" }, LEDGER_LEGEND),
+      ledger,
+    );
     refresh(accounts, storedTables(status, nodes), records);
     graph.show(status);
   }
@@ -77,7 +84,10 @@ async function read(signal) {
     const limited = AbortSignal.any([signal, AbortSignal.timeout(ALERTS_WAIT_MS)]);
     return (await getJson("/v1/alerts", { state: "firing", limit: MOST_COUNTED_ALERTS }, limited)).alerts.length;
   };
-  const [status, firing] = await Promise.all([getJson("/v1/status", {}, signal), rules.length ? countAlerts().catch(() => null) : 0]);
+  const [status, firing] = await Promise.all([
+    getJson("/v1/status", {}, signal),
+    rules.length ? countAlerts().catch(() => null) : 0,
+  ]);
   return { status, nodes: graph ?? [], firing };
 }
 
@@ -91,7 +101,11 @@ function alertCount(firing) {
 function verdict(view) {
   if (!view.problems.length) return h("p", { class: "verdict ok" }, "No problems");
   const hasError = view.problems.some(({ level }) => level === "error");
-  return h("ul", { class: `verdict ${hasError ? "bad" : "warn"}` }, view.problems.map(({ text }) => h("li", {}, sentence(text))));
+  return h(
+    "ul",
+    { class: `verdict ${hasError ? "bad" : "warn"}` },
+    view.problems.map(({ text }) => h("li", {}, sentence(text))),
+  );
 }
 
 /** Capitalizes a first word, unless it is part of a name. Backticks enclose commands. */
@@ -106,8 +120,18 @@ function serverTag({ ok, is_slow: isSlow }) {
 }
 
 function servers(view) {
-  const services = [...Map.groupBy(view.groups, ({ role }) => role)].map(([role, groups]) => ({ name: role, ok: groups[0].members > 0, told: describeService(groups) }));
-  return h("p", { class: "servers" }, [...view.servers, ...services].map((s) => h("span", { title: PURPOSES[s.name] }, serverTag(s), h("strong", {}, s.name), h("span", { class: "unit" }, s.told))));
+  const services = [...Map.groupBy(view.groups, ({ role }) => role)].map(([role, groups]) => ({
+    name: role,
+    ok: groups[0].members > 0,
+    told: describeService(groups),
+  }));
+  return h(
+    "p",
+    { class: "servers" },
+    [...view.servers, ...services].map((s) =>
+      h("span", { title: PURPOSES[s.name] }, serverTag(s), h("strong", {}, s.name), h("span", { class: "unit" }, s.told)),
+    ),
+  );
 }
 
 function describeService(groups) {
@@ -122,18 +146,38 @@ function storedTables(view, nodes) {
   const row = ({ name, rows }) => {
     const node = nodes.find(({ table }) => table === name);
     const readers = nodes.filter(({ inputs }) => inputs.some((input) => input.node === node?.id)).map((reader) => reader.name);
-    return h("tr", {}, h("th", { scope: "row" }, h("a", { href: rowsLink(name) }, name)), h("td", { class: "n" }, integer(rows)), h("td", {}, node?.details), h("td", {}, readers.join(", ") || "–"));
+    return h(
+      "tr",
+      {},
+      h("th", { scope: "row" }, h("a", { href: rowsLink(name) }, name)),
+      h("td", { class: "n" }, integer(rows)),
+      h("td", {}, node?.details),
+      h("td", {}, readers.join(", ") || "–"),
+    );
   };
   const titles = [columnHead("Table"), columnHead("Rows", "integer"), columnHead("Kind"), columnHead("Read by")];
   const tables = view.stored_tables.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-  return h("section", {}, h("h2", {}, "Tables"), h("p", { class: "facts" }, "The inputs that views read"), dataTable("stored", "Tables", titles, tables.map(row)));
+  return h(
+    "section",
+    {},
+    h("h2", {}, "Tables"),
+    h("p", { class: "facts" }, "The inputs that views read"),
+    dataTable("stored", "Tables", titles, tables.map(row)),
+  );
 }
 
 function viewStates(view) {
   if (!view.views.length) return null;
   const row = (health) => {
     const total = view.view_costs.find((cost) => cost.view === health.view)?.total;
-    const figures = total ? [fixed(100 * total.recent_cores, 1), fixed(total.cpu_seconds, 2), integer(total.changed_rows), fixed(total.state_bytes / 2 ** 20, 2)] : COST_TITLES.map(() => "–");
+    const figures = total
+      ? [
+          fixed(100 * total.recent_cores, 1),
+          fixed(total.cpu_seconds, 2),
+          integer(total.changed_rows),
+          fixed(total.state_bytes / 2 ** 20, 2),
+        ]
+      : COST_TITLES.map(() => "–");
     const through = view.freshness.find((line) => line.view === health.view).complete_through;
     return h(
       "tr",
@@ -145,7 +189,25 @@ function viewStates(view) {
       figures.map((text) => h("td", { class: "n" }, text)),
     );
   };
-  const titles = [...["View", "State", `Has all events until (${zone()})`, "Waiting for"].map((text) => columnHead(text)), ...COST_TITLES.map((text) => columnHead(text, "integer"))];
-  const legend = h("p", { class: "facts" }, h("span", {}, "Views with a problem come first, then the busiest. Totals count since a view was built. For the cost of each step, run ", h("code", {}, "fluvial explain --analyze")));
-  return h("section", {}, h("h2", {}, "Views"), legend, dataTable("costs", "States and costs of views", titles, view.views.map(row)));
+  const titles = [
+    ...["View", "State", `Has all events until (${zone()})`, "Waiting for"].map((text) => columnHead(text)),
+    ...COST_TITLES.map((text) => columnHead(text, "integer")),
+  ];
+  const legend = h(
+    "p",
+    { class: "facts" },
+    h(
+      "span",
+      {},
+      "Views with a problem come first, then the busiest. Totals count since a view was built. For the cost of each step, run ",
+      h("code", {}, "fluvial explain --analyze"),
+    ),
+  );
+  return h(
+    "section",
+    {},
+    h("h2", {}, "Views"),
+    legend,
+    dataTable("costs", "States and costs of views", titles, view.views.map(row)),
+  );
 }

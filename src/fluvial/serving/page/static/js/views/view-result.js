@@ -7,6 +7,7 @@ import { h, refresh } from "../dom.js";
 import { integer, plural } from "../format.js";
 import { goTo, shifted } from "../range.js";
 import { endOfRow, timeOf } from "../tables.js";
+import { MINUTE } from "../time.js";
 import { resolutionLabel, splitPosition } from "./choices.js";
 import { chartOf, columnsOf, isReadByTime, listRows, rowCell } from "./view-rows.js";
 
@@ -19,7 +20,9 @@ export const createStack = () => new ChartStack({ sync: "views", maxHeight: CHAR
 export function shownRange(table, rows, range) {
   if (range.to !== undefined) return range;
   const times = rows.map((row) => timeOf(row[table.time])).filter((time) => time !== null);
-  return times.length ? { from: Math.min(...times), to: endOfRow(table, Math.max(...times)) } : null;
+  return times.length
+    ? { from: Math.floor(Math.min(...times) / MINUTE) * MINUTE, to: endOfRow(table, Math.max(...times)) }
+    : null;
 }
 
 export class ViewResult {

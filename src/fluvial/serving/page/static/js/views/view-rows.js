@@ -33,7 +33,9 @@ export function columnsOf(table) {
 
 /** The columns that can be drawn, with what they measure if that is known. */
 export const numbersOf = (table) =>
-  columnsOf(table).filter(({ type }) => isNumeric(type)).map((column) => ({ role: "other", ...table.measures.find(({ name }) => name === column.name), ...column }));
+  columnsOf(table)
+    .filter(({ type }) => isNumeric(type))
+    .map((column) => ({ role: "other", ...table.measures.find(({ name }) => name === column.name), ...column }));
 
 export const rowCell = (row, column) => cell(row[column.name], column);
 
@@ -43,11 +45,14 @@ const leadingOrder = (table) => table.order.find(({ column }) => column === tabl
 /** Whether the page reads the newest rows. Otherwise it reads the first ones in the view's order, as of a top ten. */
 export const isReadByTime = (table) => Boolean(table.time) && (leadingOrder(table)?.column ?? table.time) === table.time;
 
-/** What a view is ranked by, as {column, isDescending}: its own order, or else its first measure, its time or its first column. */
+/** What a view is ranked by, as {column, isDescending}: its own order, or else its mean, its first number, its time or its first column. */
 export function mainOrder(table) {
   const own = leadingOrder(table);
-  if (own && own.column !== table.time && table.types.has(own.column)) return { column: own.column, isDescending: own.is_descending };
-  const measure = columnsOf(table).find(({ name, type }) => isNumeric(type) && !LABEL_NAME.test(name))?.name ?? table.time;
+  if (own && own.column !== table.time && table.types.has(own.column))
+    return { column: own.column, isDescending: own.is_descending };
+  const numbers = numbersOf(table).filter(({ name }) => !LABEL_NAME.test(name));
+  // Beside a mean, a count only says how many readings it has.
+  const measure = (numbers.find(({ role }) => role === "mean") ?? numbers[0])?.name ?? table.time;
   return { column: measure ?? [...table.types.keys()][0], isDescending: Boolean(measure) };
 }
 
@@ -58,7 +63,10 @@ export function queryOf(table, keys, { from, to }) {
 
 /** @returns {{rows, next: boolean}} Cursors differ each time, so `next` only says whether there are further rows. */
 export async function readRows(table, { keys, range, limit }, signal) {
-  const { rows, next } = await query({ ...queryOf(table, keys, range), order: isReadByTime(table) ? "newest" : null, limit }, signal);
+  const { rows, next } = await query(
+    { ...queryOf(table, keys, range), order: isReadByTime(table) ? "newest" : null, limit },
+    signal,
+  );
   return { rows, next: Boolean(next) };
 }
 
@@ -90,7 +98,9 @@ function sortDescending({ name }, rows) {
 
 /** Begin with as many series as a chart has: those with the largest values. They are sorted by name, so that they keep their colours. */
 function putLargestFirst(labels, measure, rows) {
-  const series = [...Map.groupBy(sortDescending(measure, rows), (row) => JSON.stringify(labels.map((name) => row[name]))).values()];
+  const series = [
+    ...Map.groupBy(sortDescending(measure, rows), (row) => JSON.stringify(labels.map((name) => row[name]))).values(),
+  ];
   return [...sortBy(labels, series.slice(0, MOST_SERIES).flat()), ...series.slice(MOST_SERIES).flat()];
 }
 
@@ -122,21 +132,37 @@ export function chartOf(table, rows, { isOfAllKeys, drawn }) {
   if (isReadByTime(table)) {
     const [time] = named([table.time]);
     const hasMean = numbers.some(({ role }) => role === "mean");
-    if (!texts.length && !hasMean && numbers.length > 1 && haveOneScale(numbers, rows)) return { lines: drawColumns(time, numbers, rows) };
+    if (!texts.length && !hasMean && numbers.length > 1 && haveOneScale(numbers, rows))
+      return { lines: drawColumns(time, numbers, rows) };
     const final = table.types.get("final") === "boolean" ? [{ name: "final", type: "final" }] : [];
     const drawBy = (labels) => {
-      const ordered = isOfAllKeys ? putLargestFirst(labels.map(({ name }) => name), measure, rows) : rows;
-      return timeSeriesOf(resultOf([time, ...labels, ...(drawn ? numbers : defaultColumns(numbers)), ...final], ordered), { step: table.step_ms, mostColumns: Infinity });
+      const ordered = isOfAllKeys
+        ? putLargestFirst(
+            labels.map(({ name }) => name),
+            measure,
+            rows,
+          )
+        : rows;
+      return timeSeriesOf(resultOf([time, ...labels, ...(drawn ? numbers : defaultColumns(numbers)), ...final], ordered), {
+        step: table.step_ms,
+        mostColumns: Infinity,
+      });
     };
     // Without a suitable key, the texts may tell the series apart.
     const lines = drawBy(key) ?? drawBy(texts);
     // With one row for each key, as of its latest reading, bars compare the keys.
-    if (lines || !key.length || new Set(rows.map((row) => JSON.stringify(table.key.map((name) => row[name])))).size < rows.length) return { lines };
+    if (lines || !key.length || new Set(rows.map((row) => JSON.stringify(table.key.map((name) => row[name])))).size < rows.length)
+      return { lines };
   }
   const isKeyRepeated = key.length > 0 && splitRuns(table.key, rows).length < rows.length;
   const labels = table.order.length || isKeyRepeated ? [...texts, ...named(table.time ? [table.time] : [])] : key;
   if (!labels.length) return {};
   const shown = [...labels, measure];
   if (table.order.length || rows.length <= MOST_BARS) return { bars: barsOf(resultOf(shown, rows)) };
-  return { bars: barsOf(resultOf(shown, sortDescending(measure, rows)), (count) => `the ${count} largest of ${plural(rows.length, "row")}`) };
+  return {
+    bars: barsOf(
+      resultOf(shown, sortDescending(measure, rows)),
+      (count) => `the ${count} largest of ${plural(rows.length, "row")}`,
+    ),
+  };
 }

@@ -35,8 +35,13 @@ function partCondition(column, part) {
 }
 
 function sourceClause(table, { from, to }, keys = []) {
-  const literal = (ms) => (hasLocalTimes(table) ? `TIMESTAMP '${rfc3339(toWall(ms)).replace("Z", "")}'` : `TIMESTAMPTZ '${rfc3339(ms)}'`);
-  const ofKeys = keys.map((key) => splitKey(key).map((part, i) => partCondition(table.key[i], part)).join(" AND "));
+  const literal = (ms) =>
+    hasLocalTimes(table) ? `TIMESTAMP '${rfc3339(toWall(ms)).replace("Z", "")}'` : `TIMESTAMPTZ '${rfc3339(ms)}'`;
+  const ofKeys = keys.map((key) =>
+    splitKey(key)
+      .map((part, i) => partCondition(table.key[i], part))
+      .join(" AND "),
+  );
   const conditions = [
     ofKeys.length > 1 ? `(${ofKeys.join("\n    OR ")})` : ofKeys[0],
     from !== undefined && `${quoteName(table.time)} >= ${literal(from)}`,
@@ -56,7 +61,9 @@ export function rankingStatement(table, order, range) {
   const key = table.key.map(quoteName);
   const sort = sortClause(table, order);
   const newestOfEqual = table.time ? `, ${quoteName(table.time)} DESC` : "";
-  const onePerKey = key.length ? `QUALIFY row_number() OVER (PARTITION BY ${key.join(", ")} ORDER BY ${sort}${newestOfEqual}) = 1\n` : "";
+  const onePerKey = key.length
+    ? `QUALIFY row_number() OVER (PARTITION BY ${key.join(", ")} ORDER BY ${sort}${newestOfEqual}) = 1\n`
+    : "";
   return `${sourceClause(table, range)}\n${onePerKey}ORDER BY ${[sort, ...key].join(", ")}\nLIMIT ${LISTED_ROWS}`;
 }
 
@@ -79,5 +86,13 @@ export function summaryStatement(table, order, range) {
 export function parseSummary({ columns, rows: arrays, warnings = [] }) {
   const rows = arrays.map((values) => Object.fromEntries(columns.map(({ name }, i) => [name, values[i]])));
   const { fluvial_rows: rowCount = 0, fluvial_keys: keyCount = 0, fluvial_first: first, fluvial_last: last } = rows[0] ?? {};
-  return { rows, keys: rows.map((row) => row.fluvial_key), rowCount: Number(rowCount), keyCount: Number(keyCount), first, last, warnings };
+  return {
+    rows,
+    keys: rows.map((row) => row.fluvial_key),
+    rowCount: Number(rowCount),
+    keyCount: Number(keyCount),
+    first,
+    last,
+    warnings,
+  };
 }
