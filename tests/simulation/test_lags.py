@@ -13,8 +13,10 @@ from fluvial.operations.apply.changes import PlanOptions
 from fluvial.operations.apply.planning.plan import plan_changes
 from fluvial.operations.erase import waiting
 from fluvial.serving.freshness import wait_for_views
+from fluvial.settings import Clients
 from fluvial.testing.cassandra import ReplicaConditions, python_value
 from fluvial.testing.kafka import NetworkConditions
+from support.settings import configured
 from support.simulated.long_plans import START_MS, draw_long_plan
 from support.simulated.sql_deployments import SqlDeployment
 from support.simulated.view_operations import declare
@@ -117,8 +119,21 @@ class LaggingShop(SqlDeployment):
         return names
 
 
-def run(views: str, scenario: Callable[[LaggingShop], object]) -> None:
-    shop = LaggingShop(views, scenario)
+class OverloadedShop(LaggingShop):
+    """Its sinks write one row at a time, and take more than half a second for each."""
+
+    def __init__(self, views: str, scenario: Callable[[LaggingShop], object]) -> None:
+        super().__init__(views, scenario)
+        self.settings = configured(self.settings, sink={"rows_per_batch": 1, "max_in_flight": 1})
+        self.cassandra.conditions = ReplicaConditions(latency=(0.6, 0.7))
+
+    def _create_clients(self) -> Clients:
+        clients = super()._create_clients()
+        return replace(clients, omitted_tasks=clients.omitted_tasks - {"sinks"})
+
+
+def run(views: str, scenario: Callable[[LaggingShop], object], kind: type[LaggingShop] = LaggingShop) -> None:
+    shop = kind(views, scenario)
     shop.run()
     print(*shop.trace.lines, sep="\n")
     assert shop._list_failures() == []
@@ -194,3 +209,16 @@ def test_rows_become_final_on_time_and_cost_one_epoch():
         assert shop.read("shops", "final") == [True]
 
     run(write_view("shops", select, HOUR), scenario)
+
+
+def test_a_view_without_a_lag_publishes_less_while_its_sink_is_behind():
+    copies = 24
+    select = f"SELECT copy, count(*) AS n FROM orders, unnest(range({copies})) AS copies(copy) GROUP BY copy"
+
+    async def scenario(shop):
+        await asyncio.sleep(60)
+        published = sum(len(log.records) for log in shop.kafka.topics["fluvial.counts"])
+        assert published < copies * shop.orders / 2
+        assert min(shop.read("counts")) > shop.orders - 40 / ORDER_SECONDS
+
+    run(write_view("counts", select), scenario, OverloadedShop)

@@ -17,7 +17,7 @@ TIMEOUT_SECONDS = 5.0
 # A sink is behind when rows have waited for it so long. A busy one only commits every 2.8 s.
 BEHIND_SECONDS = 5.0
 # A sink without a commit for so long is stopped or paused. It must not delay the other readers of the result topic.
-STALLED_SECONDS = 15.0
+STALLED_SECONDS = 30.0
 # The lag of a view whose sink is behind.
 BACKPRESSURE_LAG_MS = 30_000
 
