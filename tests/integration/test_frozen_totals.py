@@ -123,7 +123,7 @@ def test_totals_survive_a_newer_planner_and_a_missed_horizon(cluster_settings, t
         assert "what only it keeps of expired events" in run("plan", code=None).out
         publish(views, [75])
         move_horizons(views, 60, 60)
-        views.catch_up()
+        views.catch_up("--only", "readings")
         assert "lacks the frozen totals of totals" in run("storage", "backup", "backup", code=1).err
 
         declare(TABLE + TOTALS + TOTALS.replace("totals", "younger"))

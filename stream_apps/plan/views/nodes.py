@@ -315,6 +315,14 @@ class Recompute(Node):
     stores_output: ClassVar[bool] = True
 
     @property
+    def takes_shortcuts(self) -> bool:
+        """Whether its runner may skip work in ways that change when, or in which order, it passes on rows.
+
+        Only the nodes of some released plans may not, because they must repeat their output after a crash.
+        """
+        return self.sorts_backlogs
+
+    @property
     def description(self) -> str:
         """What it does, for people."""
         return f"whole query, because of {self.fallback}" if self.fallback else self.kind

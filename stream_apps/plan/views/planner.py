@@ -119,5 +119,10 @@ def _translate(outline: Outline, scanned: Mapping[str, PlannedView], approach: A
         return outline.translation
     reordered = translate_again(outline.planner, view, scanned)
     # The same nodes under other names would get another digest.
-    digests = {digest_nodes(list_nodes(one.root), builder.types) for one in (outline.translation, reordered) if one}
-    return outline.translation if reordered and len(digests) == 1 else reordered
+    return outline.translation if reordered and _are_alike(outline.translation, reordered, builder.types) else reordered
+
+
+def _are_alike(first: Translation, second: Translation, types: Mapping[str, str]) -> bool:
+    plans = list_nodes(first.root), list_nodes(second.root)
+    has_same_shape = [len(node.columns) for node in plans[0]] == [len(node.columns) for node in plans[1]]
+    return has_same_shape and digest_nodes(plans[0], types) == digest_nodes(plans[1], types)

@@ -67,7 +67,10 @@ class QueryPlanner:
 
     def describe(self, query: Tree) -> Described:
         """Return the columns of a query. Raises DuckDB's error if it is invalid on its own."""
-        stand_ins = {name: self.readables[name].stand_in for name in self._inputs_of(query)}
+        return self._describe(query, self._inputs_of(query))
+
+    def _describe(self, query: Tree, inputs: Sequence[str]) -> Described:
+        stand_ins = {name: self.readables[name].stand_in for name in inputs}
         return self.builder.describe([], _with_tables(stand_ins, query))
 
     def plan_table(self, name: str) -> Relation:
@@ -83,11 +86,12 @@ class QueryPlanner:
         self.builder.planned_queries += 1
         if self.builder.planned_queries > MAX_PLANNED_QUERIES:
             raise PlanTooLargeError(f"it expands to more than {MAX_PLANNED_QUERIES:,} queries")
+        inputs = self._inputs_of(query)
         try:
-            described = self.describe(query)
+            described = self._describe(query, inputs)
         except duckdb.Error as error:
             raise NotDivisibleError(Obstacle.OUTER_COLUMNS) from error
-        if not self._inputs_of(query):
+        if not inputs:
             return self._plan_whole(query, described, None)
         try:
             relation = self._divide(query, described)

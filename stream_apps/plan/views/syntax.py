@@ -261,7 +261,8 @@ def rewrite(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
             parent[key] = replacement | {"alias": part.get("alias", "")}
         else:
             parent[key] = dict(part)
-            pending += [(parent[key], name) for name in reversed(part) if name != "subquery"]
+            branches = (name for name, child in reversed(part.items()) if type(child) in _BRANCHES)
+            pending += [(parent[key], name) for name in branches if name != "subquery"]
     return root[0]
 
 
@@ -281,7 +282,9 @@ def find(tree: Any, is_match: Callable[[Tree], bool]) -> list[Tree]:
         elif isinstance(part, dict) and "class" in part and is_match(part):
             matches.append(part)
         elif isinstance(part, dict):
-            pending += [child for name, child in reversed(part.items()) if name != "subquery"]
+            pending += [
+                child for name, child in reversed(part.items()) if type(child) in _BRANCHES and name != "subquery"
+            ]
     return matches
 
 

@@ -92,7 +92,7 @@ class DeltaJoinRunner(NodeRunner):
         self._only_compares_keys = compares_only_keys(node, types)
         # By changed side. Such partners need not be counted first, but the portions of earlier plans follow from the counts.
         self._has_one_partner = [
-            node.sorts_backlogs and is_unique_in(node.inputs[other], node.accesses[other]) for other in (1, 0)
+            node.takes_shortcuts and is_unique_in(node.inputs[other], node.accesses[other]) for other in (1, 0)
         ]
         self._empty = workspace.find_empty_table(workspace.schema_of(self._output_columns, types))
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)

@@ -52,7 +52,7 @@ class AppendOnlyTopNRunner(SummaryRunner):
         self._deciding = [ID, *(column for column in values if column in columns_in(self._query))]
         # Without ties, few scopes need not be counted first. But the portions of earlier plans follow from the counts.
         has_ties = not node.select[IDENTITY].startswith("row_number(")
-        self._max_scope_rows = node.rank_limit if node.sorts_backlogs and not has_ties else np.inf
+        self._max_scope_rows = node.rank_limit if node.takes_shortcuts and not has_ties else np.inf
         # If the positions in a scope differ, these functions all number its rows.
         self._has_plain_ranks = self._access.head == node.rank_limit and all(
             text.startswith(("row_number()", "rank()")) for text in (node.select[IDENTITY], *self._ranks.values())

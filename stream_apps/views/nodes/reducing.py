@@ -56,7 +56,7 @@ class ReduceRunner(SummaryRunner):
         ]
         known = {*node.groups, *node.picks, *self._folded, *self._sketches}.union(*spreads)
         # Plans before version 6 must keep the results of their statement.
-        self._can_fold = node.sorts_backlogs and known.issuperset(self._compared)
+        self._can_fold = node.takes_shortcuts and known.issuperset(self._compared)
         # Without a variance, deployed plans add new doubles to the previous sum. With one, they add that sum last.
         self._late_sums = [
             column

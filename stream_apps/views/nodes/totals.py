@@ -73,7 +73,7 @@ class TotalRunner(RecomputeRunner):
         """Compute the sums of `TotalPlanner` for a few changes; None if a double is null, huge or not finite."""
         node = self._node
         # Plans before version 6 must keep DuckDB's order of additions.
-        if not node.sorts_backlogs or not self._has_only_sums or len(changes) >= MANY_ROWS:
+        if not node.takes_shortcuts or not self._has_only_sums or len(changes) >= MANY_ROWS:
             return None
         exact = {column: one for column, one in node.partials.items() if column not in node.double_sums}
         new, group_of_change = fold_groups(node.groups, exact, old, changes)
