@@ -1,7 +1,9 @@
-"""Views with a ``lag`` under steady traffic, on simulated servers without faults. All times are virtual."""
+"""Views with a ``lag`` on simulated servers: under steady traffic, and through operations and faults. All times are virtual."""
 
 import asyncio
 import itertools
+import random
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -16,13 +18,18 @@ from fluvial.serving.freshness import wait_for_views
 from fluvial.settings import Clients
 from fluvial.testing.cassandra import ReplicaConditions, python_value
 from fluvial.testing.kafka import NetworkConditions
+from support.seeds import split_seeds
 from support.settings import configured
+from support.simulated import view_operations
 from support.simulated.long_plans import START_MS, draw_long_plan
+from support.simulated.shop import write_sql
 from support.simulated.sql_deployments import SqlDeployment
-from support.simulated.view_operations import declare
+from support.simulated.view_operations import OperatedViews, declare, draw_steps
 
 pytestmark = pytest.mark.extended
 
+FIXED_SEEDS = split_seeds(range(1, 13), default=1, unit=0, ci=1)
+SEED_COST = 200
 TABLE = """
 CREATE TABLE orders (id BIGINT NOT NULL, shop VARCHAR NOT NULL, placed TIMESTAMPTZ NOT NULL)
 WITH (key = 'shop', time = 'placed', identity = 'id');
@@ -222,3 +229,16 @@ def test_a_view_without_a_lag_publishes_less_while_its_sink_is_behind():
         assert min(shop.read("counts")) > shop.orders - 40 / ORDER_SECONDS
 
     run(write_view("counts", select), scenario, OverloadedShop)
+
+
+def test_views_with_lags_equal_sql_through_operations_and_faults(seed, monkeypatch):
+    def add_lag(match):
+        lag = random.Random(f"{seed} {match[0]}").choice(["5 seconds", "40 seconds"])
+        return f"{match[0]} WITH (lag = '{lag}')"
+
+    monkeypatch.setattr(view_operations, "write_sql", lambda file: re.sub(r"VIEW \w+", add_lag, write_sql(file)))
+    deployment = OperatedViews(seed, draw_steps(seed))
+
+    deployment.run()
+
+    assert deployment.find_violations() == []

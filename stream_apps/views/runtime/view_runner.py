@@ -121,7 +121,7 @@ class Refresh:
 
 @dataclass(slots=True)
 class RunnerOutput:
-    """What a runner has made of a batch of records. A *row* here is the index of a record in that batch.
+    """What a runner has made of a batch of records. Here, a row is the index of a record in that batch.
 
     Attributes:
         refreshes: its refreshes, by the row of the record that has caused each.

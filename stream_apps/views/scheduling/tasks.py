@@ -1,6 +1,6 @@
 """The background work that views add to a worker: writing their marks and barriers, and reporting their positions.
 
-A timer writes the due marks once a second. While the process has CPU time to spare, an *early flush* does so more often.
+A timer writes the due marks once a second. While the process has CPU time to spare, an early flush does so more often.
 """
 
 import asyncio
