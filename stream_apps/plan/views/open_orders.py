@@ -6,7 +6,7 @@ LIMIT 3, DISTINCT ON (a)   get         ORDER BY ALL
 
 The aggregates of a query share one order, so the items of their lists belong together as they do in DuckDB. If the rows come
 from a sorted query or from a written list, the user means that order. Nothing is chosen then, and `refusals` asks for it.
-Items that were taken out of a list keep its order, from version 6 of the planner on; see `item_orders`.
+Items that were taken out of a list keep its order; see `item_orders`.
 """
 
 from collections.abc import Collection, Iterator, Sequence

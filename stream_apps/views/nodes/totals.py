@@ -72,7 +72,7 @@ class TotalRunner(RecomputeRunner):
     def _add_without_statement(self, changes: pa.Table, old: pa.Table) -> pa.Table | None:
         """Compute the sums of `TotalPlanner` for a few changes; None if a double is null, huge or not finite."""
         node = self._node
-        # Plans before version 6 must keep DuckDB's order of additions.
+        # A node without shortcuts must keep DuckDB's order of additions.
         if not node.takes_shortcuts or not self._has_only_sums or len(changes) >= MANY_ROWS:
             return None
         exact = {column: one for column, one in node.partials.items() if column not in node.double_sums}

@@ -1,4 +1,4 @@
-"""The input of a `Fold`: single events since version 6 of the planner, and nested rows before.
+"""The input of a `Fold`: single events, or nested rows in the released plans that do not sort backlogs.
 
 A nested row is one row for the events of a batch that share a key and a period of up to a minute.
 
