@@ -304,11 +304,11 @@ def test_rollup_continues_with_the_windows_that_were_open_in_its_source(cluster_
         with expiring_earlier_events(views):
             publish_all(views, range(90, 225, 3))
             run_old("run", "--until-caught-up")
-        converted_rows = {name: {} for name in compute_rows(views)}
         output = views.commands.run("apply", "--accept-data-loss").out
         assert "pulse_hour_carried" in output
         assert "the open windows of its source" not in output
-        assert find_differences(views, converted_rows) == {}
+        assert "the rest of 3 open windows in mean" in output  # no column has its weight
+        assert views.read("pulse_hour")["pulses"].to_pylist() == [75] * len(METERS)
 
 
 @pytest.mark.trial

@@ -8,16 +8,13 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Literal, Self, cast
 
 from fluvial.base.formats.division import Division
 from fluvial.base.formats.versions import DEPLOYMENT_RECORD
 from fluvial.base.transport.control import ControlTopic
 from fluvial.base.upgrade.deployment_records import upgrade_deployment
 from fluvial.settings import Settings
-
-if TYPE_CHECKING:
-    from _typeshed import DataclassInstance
 
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 # In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
@@ -452,10 +449,13 @@ def _decode_edit(stored: Mapping[str, Any]) -> RecordedEdit:
     return RecordedEdit(**{**stored, "cleared_columns": stored.get("cleared_columns") or ()})
 
 
-def _build[Kind: DataclassInstance](kind: type[Kind], stored: Mapping[str, Any], **decoded: Any) -> Kind:
+def _build[Kind: DeploymentRecord | Rebuild | RebuildInput](
+    kind: type[Kind], stored: Mapping[str, Any], **decoded: Any
+) -> Kind:
     """Return a dataclass with those of the stored and the decoded attributes that it has. Lists become tuples."""
     values = {name: tuple(value) if isinstance(value, list) else value for name, value in stored.items()} | decoded
-    return kind(**{one.name: values[one.name] for one in fields(kind) if one.name in values})
+    arguments: dict[str, Any] = {one.name: values[one.name] for one in fields(kind) if one.name in values}
+    return cast(Kind, kind(**arguments))
 
 
 def open_worker_records(settings: Settings) -> ControlTopic[Any]:

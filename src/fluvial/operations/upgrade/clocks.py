@@ -15,8 +15,11 @@ from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, read_all_
 _SLICES = "repairs.index.slices"
 # The offsets without slices: the first one, the end, and a time that none of their events exceeds.
 _BLANKS = "repairs.index.blanks"
-# The first word of these arrays is the newest time that a pipeline has seen. They round it down to these steps.
-_CLOCK_STEPS_MS = {"windows.partition": 0, "windows.st": 0, "time": 10_000}
+# The first word of these arrays is the newest time that a pipeline has seen.
+_WINDOW_CLOCKS = ("windows.partition", "windows.st")
+# A step that copies events into another topic has rounded that time down.
+_COPY_CLOCK = "time"
+_COPY_STEP_MS = 10_000
 
 
 def read_newest_times(settings: Settings, topic: str, end_offsets: Mapping[int, int]) -> dict[int, int]:
@@ -45,7 +48,7 @@ def read_newest_times(settings: Settings, topic: str, end_offsets: Mapping[int, 
 
 def _select_clocks(stored: StoredCheckpoints) -> StoredCheckpoints:
     """Return the newest checkpoint of a partition without its other arrays, which can be large."""
-    names = {_SLICES, _BLANKS, *_CLOCK_STEPS_MS}
+    names = {_SLICES, _BLANKS, *_WINDOW_CLOCKS, _COPY_CLOCK}
     manifests = {}
     for listed in stored.complete()[:1]:
         arrays = {
@@ -63,10 +66,7 @@ def _find_newest_time(states: list[Mapping[str, Any]], end_offset: int) -> int |
         slices, blanks = (arrays[name].reshape(-1, 4) for name in (_SLICES, _BLANKS))
         times = np.concatenate([slices[slices[:, 0] < end_offset, 3], blanks[blanks[:, 0] < end_offset, 2]])
         bounds += [int(times.max())] if len(times) else []
-    clocks = [
-        int(arrays[name].flat[0]) + step_ms
-        for arrays in states
-        for name, step_ms in _CLOCK_STEPS_MS.items()
-        if name in arrays
-    ]
+    clocks = [int(arrays[name].flat[0]) for arrays in states for name in _WINDOW_CLOCKS if name in arrays]
+    rounded_times = [int(arrays[_COPY_CLOCK][0]) for arrays in states if _COPY_CLOCK in arrays]
+    clocks += [time_ms + _COPY_STEP_MS for time_ms in rounded_times if all(clock < time_ms for clock in clocks)]
     return min([*bounds, max(clocks)] if clocks else bounds, default=None)

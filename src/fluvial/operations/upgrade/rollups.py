@@ -4,7 +4,6 @@
 
 from collections.abc import Mapping
 from copy import deepcopy
-from dataclasses import replace
 from typing import Any
 
 from fluvial.operations.upgrade.old_rows import OldRows
@@ -13,6 +12,7 @@ from fluvial.stream_apps.plan.views.syntax import parse_query, print_query
 
 # The view of a rollup computes the rows of its source in a WITH query, which has the source's name and this suffix.
 _ROWS_SUFFIX = "__rows"
+_COMPLETED_HOURS = "__completed_hours"
 HASHTAG_HOURS = "hashtag_authors"
 HASHTAG_MINUTES = "hashtag_minute"
 
@@ -35,20 +35,25 @@ def leave_out_open_windows(select: str, sources: Mapping[str, OldRows]) -> str:
     return print_query(query)
 
 
-def add_open_minutes(database: Any, hours: OldRows, minutes: OldRows) -> OldRows:
-    """Return the rows of the shipped ``hashtag_authors``, with the posts of the open rows of ``hashtag_minute``.
+def complete_hashtag_hours(database: Any, hours: OldRows | None, minutes: OldRows) -> OldRows:
+    """Return the rows of the shipped ``hashtag_authors``, with the posts of those rows of ``hashtag_minute`` that they lack.
 
-    The authors of both cannot be added up, so a row has the greater number.
+    These are the open minutes, or all minutes if the release had no such ``hours``. The authors of several rows cannot be added
+    up, so an hour gets the greatest number.
     """
+    rows = f"""
+        SELECT network, hashtag, time_bucket(INTERVAL 1 HOUR, window_start) AS window_start, count::DOUBLE AS posts,
+               "distinct" AS authors, final
+        FROM {minutes.table}
+    """
+    if hours is not None:
+        rows += f" WHERE NOT final UNION ALL SELECT network, hashtag, window_start, posts, authors, final FROM {hours.table}"
     database.execute(f"""
-        CREATE TEMP TABLE __completed_hours AS
+        CREATE TEMP TABLE {_COMPLETED_HOURS} AS
         SELECT network, hashtag, window_start, window_start + INTERVAL 1 HOUR AS window_end,
                sum(posts) AS posts, max(authors) AS authors, bool_and(final) AS final
-        FROM (
-            SELECT network, hashtag, window_start, posts, authors, final FROM {hours.table}
-            UNION ALL
-            SELECT network, hashtag, time_bucket(INTERVAL 1 HOUR, window_start), count, "distinct", final
-            FROM {minutes.table} WHERE NOT final
-        ) GROUP BY network, hashtag, window_start
+        FROM ({rows}) GROUP BY network, hashtag, window_start
     """)
-    return replace(hours, table="__completed_hours")
+    completed = database.table(_COMPLETED_HOURS)
+    types = dict(zip(completed.columns, map(str, completed.types), strict=True))
+    return OldRows(_COMPLETED_HOURS, types, minutes.primary_key, len(completed))

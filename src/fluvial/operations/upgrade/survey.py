@@ -31,8 +31,7 @@ from fluvial.operations.upgrade.old_rows import OldRows, define_columns, load_ol
 from fluvial.operations.upgrade.residuals import IS_FINAL, LACKS_EVENTS, store_residuals
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
-from fluvial.stream_apps.declare.pipelines.translation.relations import Field
-from fluvial.stream_apps.declare.sql.definitions import View
+from fluvial.stream_apps.declare.sql.definitions import SqlColumn, View
 from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.upgrade import GENERATED_FILE
@@ -112,7 +111,11 @@ class Survey:
         leftovers = self.leftovers
         changes = [self._plan_lookup(topic) for topic in leftovers.lookups]
         views = [view for view in self.catalog.views if view.name in leftovers.successors]
-        changes += [self._plan_view(view) for view in sorted(views, key=lambda view: len(view.upstream))]
+        for view in sorted(self.catalog.views, key=lambda view: len(view.upstream)):
+            if view in views:
+                changes.append(self._plan_view(view))
+            elif self._completes_hashtag_hours(view):
+                changes += self._plan_new_hashtag_hours(view)
         ended_names = sorted(leftovers.owners.intersection(leftovers.filled_names).difference(leftovers.successors))
         changes += map(_plan_ending, ended_names)
         rules = {
@@ -214,6 +217,9 @@ class Survey:
             change = replace(
                 change, effects=effects, losses=(HarmlessLoss("its rows in Cassandra until they are written again"),)
             )
+        if self._completes_hashtag_hours(view):
+            old = rollups.complete_hashtag_hours(self.database, old, self._load_old_rows(rollups.HASHTAG_MINUTES))
+            change = replace(change, effects=(*change.effects, f"add the open rows of {rollups.HASHTAG_MINUTES}"))
         times = [events.lacking_until_ms for events in self._list_events(view) if events.lacking_until_ms is not None]
         times += [self.settings.clients.now_ms()] if self.leftovers.has_lost_log(view.name) else []
         change = (
@@ -223,6 +229,18 @@ class Survey:
         )
         self.report(ProgressUpdate.finished(view.name, "planned"))
         return change
+
+    def _plan_new_hashtag_hours(self, view: PlannedView) -> list[Change]:
+        """Let the shipped view that release 0.1 lacked begin with the sums of its minutes. The trends of hours read it."""
+        times = [events.lacking_until_ms for events in self._list_events(view) if events.lacking_until_ms is not None]
+        if not times or rollups.HASHTAG_MINUTES not in self.leftovers.successors:
+            return []
+        hours = rollups.complete_hashtag_hours(self.database, None, self._load_old_rows(rollups.HASHTAG_MINUTES))
+        loss = (
+            "the exact number of authors in the hours whose events are gone: they get the greatest number of a minute"
+        )
+        change = Change(view.name, "convert", 0, (f"it adds up the rows of {rollups.HASHTAG_MINUTES}",), losses=(loss,))
+        return [self._plan_carry(view, hours, max(times), change)]
 
     def _load_old_rows(self, name: str) -> OldRows:
         if name not in self._old_rows:
@@ -270,9 +288,7 @@ class Survey:
         The first comparison shows which rows lack events. The cutoff follows from these, and changes what is carried.
         """
         select = view.declared.select
-        if self._completes_hashtag_hours(view):
-            old = rollups.add_open_minutes(self.database, old, self._load_old_rows(rollups.HASHTAG_MINUTES))
-        elif sources := self._list_computed_sources(view):
+        if sources := self._list_computed_sources(view):
             select = rollups.leave_out_open_windows(select, {name: self._load_old_rows(name) for name in sources})
         types = {column.name: column.type for column in view.columns}
         partial_merges = partial_columns and partial_columns & carry.merges.keys()
@@ -311,7 +327,7 @@ class Survey:
         if since_ms is None or not reads_events:
             return cutoff
         times = {
-            one.table.name: Field.from_column(column).instant
+            one.table.name: _write_instant(column)
             for one in events
             for column in one.table.columns
             if column.name == one.table.time
@@ -429,6 +445,8 @@ class Survey:
 
         The end of a bounded run writes each open window, with the offset of the last record.
         """
+        if self._completes_hashtag_hours(view) and view.name not in self.leftovers.tables:
+            return True  # its rows are those of the minutes, which have their own check
         workers = self.settings.worker.group
         rebuild = self.leftovers.deployment.rebuilds.get(view.name)
         sink_lag = self._progress.lag(self.settings.sink.group, [view.result_topic])
@@ -441,7 +459,7 @@ class Survey:
             return False  # the rows of a stored table do not show which of them have come since
         topics = {state.topic for state in self.leftovers.states if state.name == view.name}
         positions = self._progress.positions(workers, topics) if START in old.primary_key else []
-        open_rows = f"FROM {old.table} WHERE NOT final AND epoch_ms({START}) <= {until_ms}"
+        open_rows = f"FROM {self._load_old_rows(view.name).table} WHERE NOT final AND epoch_ms({START}) <= {until_ms}"
         return not any(
             self._count(
                 f"{open_rows} AND source_partition = {at.partition} AND source_offset < {at.committed - _MARKER_OFFSETS}"
@@ -511,6 +529,12 @@ class Survey:
 
     def _count(self, select: str) -> int:
         return int(self.database.execute(f"SELECT count(*) FROM ({select})").fetchall()[0][0])
+
+
+def _write_instant(column: SqlColumn) -> str:
+    """Return the expression of an event's time as a ``TIMESTAMPTZ``. An integer counts milliseconds."""
+    name = quote_name(column.name)
+    return f"epoch_ms({name})::TIMESTAMPTZ" if column.type.endswith(("INT", "INTEGER")) else f"{name}::TIMESTAMPTZ"
 
 
 def _describe_cutoff(cutoff: Cutoff) -> str:
