@@ -19,7 +19,8 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, Merg
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# The policy of released plans that do not sort backlogs. Its removals are those of published rows, so no merge would get rid of them.
+# The policy of released plans that do not sort backlogs.
+# Its removals are those of published rows, so no merge would get rid of them.
 _FORMER_POLICY = MergePolicy(max_removed_share=1.0)
 # Each portion reads a page of every run, and a small cache should hold all of these.
 _POLICY = replace(READ_ONCE, large_merge_factor=24)
