@@ -170,7 +170,7 @@ class Assignment:
         # Commands wait until checkpoints show a view at the end of the shuffle topic, and a new one may begin there.
         new_views = {view.name for view in stage.plan.views}.difference(snapshot["components"] if snapshot else ())
         is_stored = is_stored and not any(map(stage.rebuilds.first_offset, new_views))
-        checkpointed = stage.next_offset if is_stored else -1
+        checkpointed = stage.next_offset if is_stored and not stage.codec.has_outdated_digests else -1
         self.context.states[tp] = PartitionState(
             stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.context.clients.clock()
         )

@@ -21,6 +21,7 @@ class BranchCodec:
     Attributes:
         left_out: the restored components of steps that this worker does not run.
         declarations: the `Step.describe` of these.
+        has_outdated_digests: whether a restored component has an earlier form of its digest, which the next checkpoint replaces.
     """
 
     def __init__(self, plan: TopicPlan, partition: int, rebuilds: StageRebuilds) -> None:
@@ -29,6 +30,7 @@ class BranchCodec:
         self._rebuilds = rebuilds
         self.left_out: Components = {}
         self.declarations: dict[str, Any] = {}
+        self.has_outdated_digests = False
 
     def encode(self, branches: Sequence[Branch], buffer: SnapshotBuffer) -> dict[str, dict[str, Any]]:
         """Return the components of some branches, by name."""
@@ -95,6 +97,7 @@ class BranchCodec:
             # Its rows would have other values, but the write timestamps of the existing ones.
             subject = operator.name.removeprefix(FORMER_PREFIX).replace(TABLE_PREFIX, "table ")
             raise CheckpointError(f"{subject} has changed since the last checkpoint of {self._place}", hint=APPLY_HINT)
+        self.has_outdated_digests |= stored["fingerprint"] != operator.fingerprint.digest
         operator.restore(stored["arrays"])
         branch.records = int(stored["records"])
         branch.dead_lettered = int(stored["dead_lettered"])
