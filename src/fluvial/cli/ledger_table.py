@@ -22,7 +22,9 @@ class LedgerRow(NamedTuple):
 
 
 def format_ledger(rows: Sequence[LedgerRow]) -> str:
-    """Return a table in which the rows with the same name and topic are summed. There must be at least one."""
+    """Return a table in which the rows with the same name and topic are summed. Without rows, the text is empty."""
+    if not rows:
+        return ""
     sums: dict[tuple[str, str], Counter[str]] = {}
     for row in rows:
         total = sums.setdefault((row.name, row.topic), Counter())
