@@ -3,6 +3,8 @@
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -10,14 +12,18 @@ import pyarrow as pa
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
+from fluvial.base.cassandra import connected
 from fluvial.base.transport.admin import admin_client
 from fluvial.settings import Settings
+from support.commands import Commands, environment
+from support.deployment import separate_deployment
 from support.old_releases import RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6
+from support.settings import configured
 from support.trials import tolls
 from support.trials.convergence import Size
 from support.trials.report import RECORD, ROOT, SEED
 from support.trials.upgrade import UpgradeTrial, old_environment
-from support.view_deployments import ViewDeployment, deployed_views
+from support.view_deployments import ViewDeployment
 
 sys.path.append(str(ROOT / "tests" / "bench"))
 
@@ -37,6 +43,17 @@ def test_tables_equal_sql_after_an_upgrade(release: str, cluster_settings: Setti
     UpgradeTrial(SIZE, SEED, cluster_settings, RECORD.parent / "faults", old_program).run().require_invariants()
 
 
+@contextmanager
+def deployed_by_program(program: Path, cluster_settings: Settings, folder: Path) -> Iterator[ViewDeployment]:
+    """Provide a deployment of the tolls that an old release has provisioned. It would refuse one of this release."""
+    (folder / "views.sql").write_text(tolls.TABLE + tolls.VIEWS)
+    worker = {"declarations": str(folder / "views.sql"), "shipped": False}
+    with separate_deployment(configured(cluster_settings, kafka={"partitions": 2}, worker=worker), "views") as settings:
+        subprocess.run([program, "init", "--quiet"], env=old_environment(settings), cwd=folder, check=True)
+        with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
+            yield ViewDeployment(settings, Commands(environment(settings), folder), session)
+
+
 def test_views_can_change_before_any_new_worker_has_run(cluster_settings: Settings, tmp_path: Path) -> None:
     old_program: Path = other_release(os.environ.get("FROM") or RELEASE_0_3, RECORD.parent, print).commands / "fluvial"
     if " 0.3." not in subprocess.check_output([old_program, "--version"], text=True):
@@ -46,7 +63,7 @@ def test_views_can_change_before_any_new_worker_has_run(cluster_settings: Settin
         {"gate": "abcdefg"[n % 7], "event_time": time, "cents": n, "axles": n % 5, "plate": "x"}
         for n, time in enumerate(times)
     ]
-    with deployed_views(cluster_settings, tmp_path, tolls.TABLE + tolls.VIEWS) as views:
+    with deployed_by_program(old_program, cluster_settings, tmp_path) as views:
 
         def run_old_version() -> subprocess.CompletedProcess[str]:
             command = [old_program, "run", "--until-caught-up"]
@@ -61,6 +78,7 @@ def test_views_can_change_before_any_new_worker_has_run(cluster_settings: Settin
         for deletion in admin.delete_records(ends).values():
             deletion.result(60)
 
+        views.commands.run("init")
         total = sum(row["cents"] * row["axles"] for row in rows)
         assert f"={total}" in views.commands.run("sql", "SELECT '=' || sum(cents * axles) FROM tolls").out
         (tmp_path / "views.sql").write_text(tolls.TABLE + tolls.VIEWS + tolls.PLATE_VIEW)
