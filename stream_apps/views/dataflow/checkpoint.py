@@ -5,7 +5,8 @@ from typing import NamedTuple
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# By the first word of a runner's name for an array: what replaces that word. Other names get the prefix "node{}".
+# Maps the first word of a runner's name for an array to the stored prefix that replaces it. All other names get the prefix
+# "node{}".
 _SECTIONS = {"answers": "answers{}", "inbox": "inbox.{}", "oversized_rows": "oversized.{}", "sorter": "sorter{}"}
 
 
@@ -13,7 +14,7 @@ class StoredLimits(NamedTuple):
     """The memory limit of a dataflow and a count of what has exceeded a limit, stored as the int64 array ``limits``."""
 
     memory_mb: int
-    untracked_oversized: int  # see `RunnerTraits.tracks_oversized`
+    untracked_oversized: int  # the oversized rows and groups of the runners that do not count them
 
 
 def encode_node(number: int, state: State) -> State:

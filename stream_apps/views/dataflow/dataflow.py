@@ -1,8 +1,8 @@
 """Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka.
 
 Erased rows flow on as ordinary removals, which correct every derived row. But a store keeps a removed row until its segments are
-merged. So a *purge* follows the removals from node to node, and compacts the stores of each one as soon as it is not dirty.
-Expired events have no removals: see `erasures`.
+merged. So a *purge* follows the removals from node to node, and compacts the stores of each node as soon as it is not dirty.
+Expired events have no removals. The module `erasures` removes what nodes still keep of them.
 """
 
 from collections import defaultdict
@@ -49,7 +49,7 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 from fluvial.stream_apps.worker.spare_thread import read_cpu_seconds, run_both
 from fluvial.stream_apps.worker.usage import Usage
 
-# While a node is behind, a refresh runs the nodes again: at most so often, and until it has so much to publish.
+# While a node is behind, a refresh runs the nodes again, up to this number of passes and this size of the output.
 PASSES_PER_REFRESH = 8
 OUTPUT_BYTES = 8 << 20
 # Returns the rows that a `ViewScan` has passed on, by its number: `ID`, `SIGN` and its columns in order, under any names.
@@ -63,11 +63,11 @@ class RefreshRequest:
     """The circumstances of one refresh."""
 
     is_backlog: bool  # whether nodes postpone the scopes that are expensive in relation to their changes
-    open_channels: Set[int] = frozenset()  # those on which further changes may arrive before the epoch ends
-    table: StoredTable | None = None  # as of the last received change,
-    is_table_ahead: bool = False  # unless it has changes that still wait
-    halves_subqueries: bool = False  # see `FailureIsolator.run`
-    find_frontiers: Callable[[], Frontiers] | None = None  # those of the last finished epoch, for erasures
+    open_channels: Set[int] = frozenset()  # the channels on which more changes may arrive in this epoch
+    table: StoredTable | None = None  # the table as of the last received change, or later
+    is_table_ahead: bool = False  # whether the table has changes that the nodes have not received yet
+    halves_subqueries: bool = False  # whether to halve the regions of a failing scalar subquery
+    find_frontiers: Callable[[], Frontiers] | None = None  # for erasures: the frontiers of the last finished epoch
 
 
 @dataclass(slots=True)
@@ -77,8 +77,8 @@ class Refreshed:
     Attributes:
         exchanged: the changes to send, by the number of their exchange.
         purged: the exchanges whose receivers must purge their stores after these changes.
-        remaining_rows: those to send after these changes, by exchange and mark.
-        last_changes: those of the last node. An id has at most one removal and then one addition.
+        remaining_rows: the rows with an erased id that remain, by exchange and mark. They are sent after these changes.
+        last_changes: the changes of the last node. An id has at most one removal and then one addition.
     """
 
     exchanged: dict[int, pa.Table] = field(default_factory=dict)
@@ -93,20 +93,22 @@ class Edges(NamedTuple):
 
     sources: tuple[int, ...]  # the channel that it reads, or else its inputs
     readers: list[int]  # the nodes that take its output in the same pass
-    exchanges: list[int]  # those that send its output
+    exchanges: list[int]  # the exchanges that send its output
 
 
 class Dataflow:
-    """Runs the nodes of a view in one partition. Its output follows from the changes, and from where refreshes are between them.
+    """Runs the nodes of a view in one partition.
+
+    Its output depends only on the changes, and on where the refreshes fall between them.
 
     Attributes:
         logical_partitions: None in division 0, where all rows have the partition as their logical partition.
         inbox: the input for the next refresh.
         runners: by the numbers of their nodes. Whoever changes one calls `update_statuses`.
-        status: that of all runners together.
+        status: the combined status of all runners.
         reads_table: whether a node needs the table's rows. Otherwise, the view only reads them through other views.
         memory_mb: the limit that decides which groups are too large. Only marks change it, so it follows from the log.
-        untracked_oversized: see `RunnerTraits.tracks_oversized`.
+        untracked_oversized: how many oversized rows and groups were left out by runners that do not count them in their status.
     """
 
     def __init__(
@@ -120,7 +122,7 @@ class Dataflow:
         *,
         is_append_only: bool = False,
     ) -> None:
-        """``table`` is an empty table of the place, if it may have to restore a backfill."""
+        """Create the runners of the nodes in one place. To restore a backfill, it needs an empty ``table`` of that place."""
         self._view = view
         self._place = place
         self.partition = partition
@@ -156,7 +158,10 @@ class Dataflow:
         return self.runners[number].logical_partition_columns if number in self.runners else ()
 
     def purge(self, channel: int) -> None:
-        """Let a purge follow the changes of a channel. An erasure needs it even without rows: old versions may have the id."""
+        """Let a purge follow the changes of a channel.
+
+        An erasure needs this even if it removes no rows, because the files may have the id in old versions of rows.
+        """
         self._pending_purges.update(self._scans if channel == TABLE else [channel])
 
     def set_clock(self, time_ms: int) -> None:
@@ -212,7 +217,7 @@ class Dataflow:
         return refreshed
 
     def _account_for_inbox(self, request: RefreshRequest) -> RefreshRequest:
-        """For the nodes, the rows that stay in the inbox are yet to arrive."""
+        """Return the request, adjusted for table rows that are still in the inbox. For the nodes, these are yet to arrive."""
         if not self.inbox.has_table_rows:
             return request
         is_backlog = request.is_backlog or self.is_backfilling
@@ -277,7 +282,7 @@ class Dataflow:
         return not unfinished.isdisjoint(list_ancestors(self._view)[number] - {number})
 
     def _advance_purges(self) -> list[int]:
-        """Compact what a refresh has left clean, and return the exchanges through which purges continue."""
+        """Compact the stores of the idle nodes that a purge has reached. Return the exchanges through which it continues."""
         unfinished = self._list_unfinished_nodes()
         exchanges = []
         for number, runner in self.runners.items():
@@ -368,10 +373,10 @@ class Dataflow:
     # --- reading rows again
 
     def read_output(self, table: StoredTable | None, read_scanned: ReadScanned) -> Iterator[pa.Table]:
-        """Return all rows that the last node has passed on in this partition, as additions, if `can_read_output`.
+        """Return all rows that the last node has passed on in this partition, as additions. The plan must pass `can_read_output`.
 
-        It must not be dirty or change meanwhile, and no events may have expired. ``table`` has exactly the rows that it has
-        received. The files may decide the order of the rows, and where their portions end.
+        The dataflow must not be dirty or change meanwhile, and no events may have expired. ``table`` must have exactly the rows
+        that the dataflow has received. The files may decide the order of the rows, and where their portions end.
         """
         last = len(self._view.nodes) - 1
         read_channel = partial(self._read_channel, table, read_scanned)
@@ -432,7 +437,7 @@ class Dataflow:
 
     @property
     def is_backfilling(self) -> bool:
-        """Whether rows with which it has begun are still unread."""
+        """Whether some of the rows that the table had when the view began are still unread."""
         return self.inbox.backfill is not None
 
     @property
@@ -442,7 +447,7 @@ class Dataflow:
 
     @property
     def needs_table(self) -> bool:
-        """Whether it waits until it has got all changes of the table, in order to read that again."""
+        """Whether it waits for all changes of the table, in order to read the table again."""
         pending = self.erasures.pending
         return self.status.needs_table or (bool(pending) and any(erasure.needs_table for erasure in pending))
 
@@ -461,7 +466,7 @@ class Dataflow:
         return self.status.oversized + self.untracked_oversized
 
     def list_stores(self) -> dict[int, Sequence[Store]]:
-        """Return the stores of the nodes that have any, with those of their frozen states."""
+        """Return the stores of each node that has any, including the stores of its frozen state."""
         return {number: runner.list_stores() for number, runner in self.runners.items() if runner.stores}
 
     def state_bytes(self) -> int:
@@ -520,7 +525,7 @@ def _list_edges(view: PlannedView) -> list[Edges]:
 
 
 def list_ancestors(view: PlannedView) -> list[frozenset[int]]:
-    """Return for each node its own number, and those of the nodes that it depends on, as far as the nearest exchanges."""
+    """Return for each node its own number and the numbers of the nodes that it depends on, back to the nearest exchanges."""
     ancestors: dict[Node, frozenset[int]] = {}
     for number, node in enumerate(view.nodes):
         inputs = () if isinstance(node, Exchange) else node.inputs
@@ -537,7 +542,7 @@ def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:
 def serialize_for_scan(
     scan: ViewScan, last_changes: pa.Table, logical_partition_columns: Sequence[str] = ()
 ) -> pa.Buffer:
-    """Return what a reader must `Inbox.admit` for changes of a view. Its size follows from the rows alone."""
+    """Return the Arrow stream with which a `ViewScan` receives the changes of a view. Its size depends only on the rows."""
     changes = name_results(scan.view, last_changes).select([ID, SIGN, *(scan.fields[one] for one in scan.columns)])
     for column in logical_partition_columns:
         changes = changes.append_column(column, last_changes[column])

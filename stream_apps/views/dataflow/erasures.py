@@ -1,14 +1,17 @@
-"""Leads an erasure mark through the nodes of all tasks, so that each can remove its orphans; see `plan.expiry.orphans`.
+"""Leads an erasure mark through the nodes of all tasks, so that each node can remove the orphans of the erased id.
 
-The remaining rows of a node are those with the id that it still has after its turn, such as those of events after the mark.
-To the next node, all other rows with the id are orphans. A node cannot read an input in another task or view, so the remaining
-rows travel in a `Purge`. Tasks get their marks in different epochs, so the receiver keeps each sender's remaining rows up to
-date:
+An orphan is an input row that a node still stores, but that the node before it has dropped with its expired events. No removal
+will ever arrive for it. Each node has a turn at which it removes its orphans, after the turns of its inputs.
+
+The remaining rows of a node are the rows with the id that it still has after its turn, for example from events after the mark. To
+the next node, all other rows with the id are orphans. A node cannot read an input in another task or view, so the remaining rows
+travel in a `Purge`. Tasks get their marks in different epochs, so the receiver keeps each sender's remaining rows up to date. In
+this example, ``|10`` is the barrier of epoch 10:
 
     sender 0:   Purge(none)   +(ann, 5 May)   |10
     sender 1:                                 |10   Purge(none)
 
-After the last purge, the receiver's nodes remove all rows of ann but that of 5 May. No epoch waits for a missing sender.
+After the last purge, the receiver's nodes remove all rows of ann except the row of 5 May. No epoch waits for a missing sender.
 """
 
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -30,7 +33,8 @@ from fluvial.stream_apps.views.storage.changes import consolidate, take_rows
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows, serialize_taken
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# An interrupted command leaves some tasks without the mark. Its repetition has a new one.
+# An interrupted command leaves some tasks without the mark, and its repetition writes a new mark. So an erasure is given up after
+# this time.
 MAX_WAIT_MS = 86_400_000
 
 
@@ -159,7 +163,7 @@ class PendingErasure:
         self.follow_output(remaining_rows)
 
     def follow_output(self, last_changes: pa.Table | None) -> None:
-        """Like `follow`, for the last node."""
+        """Apply changes of the last node to its remaining rows, if these are being held for the readers of the view."""
         if last_changes is not None:
             self.follow(self._output, last_changes.select(self._list_columns(self._output)))
 

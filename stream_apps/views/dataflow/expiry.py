@@ -1,4 +1,8 @@
-"""What the expiry of events does to the nodes. Before the first horizon, this adds nothing to their state or output."""
+"""What the expiry of events does to the nodes. Before the first horizon, this adds nothing to their state or output.
+
+A first stateful node is a node with a state that reads events directly. Its frozen state is a second copy of it, which has only
+the expired events. The module `frozen` explains why.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -37,9 +41,9 @@ class NodeExpiry:
         self._place = place
         self._dataflow = dataflow
         self._workspace = workspace
-        self.horizons: dict[str, int] = {}  # those that the nodes have applied, by table
+        self.horizons: dict[str, int] = {}  # the horizons that the nodes have applied, by table
         self.frozen: dict[int, FrozenState] = {}  # by the numbers of their nodes
-        # What a node that has begun with a frozen state has yet to pass on: those rows, and then their changes.
+        # What a node that has begun with a frozen state has yet to pass on: the rows of that state, and then their changes.
         self._inherited: dict[int, ChangeQueue] = {}
 
     @cached_property
@@ -64,7 +68,7 @@ class NodeExpiry:
         return self.frozen[number]
 
     def inherit(self, horizon_ms: int, states: Mapping[str, Arrays]) -> None:
-        """Let new nodes begin with the frozen states that there are at the table's horizon, by the digests of their nodes."""
+        """Let new nodes begin with the frozen states at the table's horizon. ``states`` has them by their nodes' digests."""
         for number, stateful in self._first_nodes.items():
             frozen = self.open_frozen(number)
             if stateful.digest not in states:

@@ -45,10 +45,11 @@ class FrozenState:
     """A copy of a node that has got only the expired events. It changes together with the table, however far the node is behind.
 
     Attributes:
-        complete_from: the time before which its output lacks rows or events, if there is one.
-        began_late: whether any of its rows may lack events, which expired before it began.
-        lacking_before: see `FROZEN_LACKS`. It is empty unless an edit has added some of its columns.
-        stale_scopes: those in which the node needs `correct` after an erasure.
+        complete_from: the time before which its output lacks rows or events, if there is such a time.
+        began_late: whether any of its rows may lack events that expired before this state began.
+        lacking_before: for each of its values, the time before which that value lacks events, or 0. It is empty unless an edit
+            has added some of its columns.
+        stale_scopes: the scopes that `correct` must compute again in the node, after an erasure.
     """
 
     def __init__(
@@ -87,7 +88,7 @@ class FrozenState:
         self._feed(self._dataflow, events, memory_mb)
 
     def _feed(self, dataflow: Dataflow, events: Iterable[pa.Table], memory_mb: int) -> None:
-        """The node itself has reported the failures."""
+        """Pass events through a copy of the nodes. Failures are ignored, because the original nodes have reported them."""
         dataflow.set_memory(memory_mb)
         names = [ID, SIGN, *self.stateful.plan.fields_of(self.stateful.scan.table)]
         for portion in cut_portions(rows.select(names) for rows in events):
@@ -104,7 +105,11 @@ class FrozenState:
     # --- erasures
 
     def erase(self, mark: ErasureMark | DeletionMark | None, removals: pa.Table | None) -> None:
-        """Drop the groups and the leading rows of an erased id. Note where the node will miss that, or its expired events."""
+        """Drop the groups and top rows of an erased id, and mark the scopes that the node must correct as stale.
+
+        These are the scopes that have had the id. If the node stores only its output, they also include the scopes of
+        ``removals`` that have expired events, which the node cannot read again from the table.
+        """
         node = self.stateful.node
         scopes = [self.stale_scopes]
         if isinstance(mark, ErasureMark):
@@ -121,7 +126,7 @@ class FrozenState:
         self.stale_scopes = np.unique(np.concatenate(scopes))
 
     def _drop_id(self, mark: ErasureMark, column: str) -> I64:
-        """Return the scopes that have had it."""
+        """Drop the rows that have an erased id in a column, and return their scopes."""
         stores = self.runner.stores
 
         def find_erased(rows: pa.Table) -> Mask:
@@ -162,7 +167,7 @@ class FrozenState:
     # --- checkpoints
 
     def adopt_gaps(self, other: "FrozenState") -> None:
-        """Lack what the same node lacks in another partition, whose rows move here."""
+        """Merge in what the frozen state of another partition lacks, because the rows of that partition move here."""
         self.complete_from = max(self.complete_from, other.complete_from, key=rank_completeness)
         self.began_late |= other.began_late
         self.lacking_before = list(map(max, zip_longest(self.lacking_before, other.lacking_before, fillvalue=0)))
@@ -187,7 +192,7 @@ class FrozenState:
         }
 
     def restore(self, arrays: Arrays) -> None:
-        """Take over what `state` has returned, also for a node of another view with the same digest."""
+        """Restore the result of `state`, which may be from a node of another view with the same digest."""
         self.complete_from = read_complete_from(arrays)
         self.began_late = BEGAN_LATE in arrays
         self.lacking_before = list(map(int, arrays.get(LACKING_BEFORE, ())))

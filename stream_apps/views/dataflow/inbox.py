@@ -18,7 +18,7 @@ from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# The channel on which the changes of the table arrive. That of an exchange or another view is the number of its node.
+# The channel on which the changes of the table arrive. The channel of an exchange or another view is the number of its node.
 TABLE = -1
 
 
@@ -47,9 +47,9 @@ class Inbox:
         self.backfill: StoredTable | None = None
         self._next_chunk = 0
         consolidating = {view.nodes[number] for number, runner in runners.items() if runner.traits.consolidates}
-        # The nodes of whose changes a reader needs the net effect.
+        # The nodes whose changes must be consolidated, because a reader needs their net effect.
         self._consolidated = {view.nodes[-1]}.union(*(node.inputs for node in view.nodes if node not in consolidating))
-        # Each of these decides where portions end, so earlier plans must do without.
+        # Each of these optimizations moves the ends of portions, so earlier plans must do without them.
         self.reads_ahead = self._collects_events = self._reads_in_file_order = False
         if view.batches_backlogs and place != SHUFFLE:
             traits = [runner.traits for runner in runners.values() if runner.stores]
@@ -67,7 +67,7 @@ class Inbox:
             self.admit(TABLE, Segment(self._workspace, serialize_rows(self.projection.project(changes)), is_brief=True))
 
     def admit(self, channel: int, segment: Segment) -> None:
-        """Keep changes for the next refresh: those of an exchange, of another view, or the `projection` of the table's."""
+        """Keep changes for the next refresh. They come from an exchange, from another view, or from the table's `projection`."""
         self.changes.setdefault(channel, []).append(segment)
 
     @property
@@ -135,7 +135,7 @@ class Inbox:
         # A single message is as good as the output of a node. Only earlier plans must sort it.
         is_net_effect = len(self.changes[channel]) == 1 and self._view.sorts_backlogs
         if is_net_effect or self._view.nodes[channel] not in self._consolidated:
-            return changes  # unlike that of a table's changes, their order follows from the log
+            return changes  # their order follows from the log, unlike the order of a table's changes
         return consolidate(changes)
 
     def state(self) -> State:

@@ -1,4 +1,8 @@
-"""Removes the orphans of an erased id from one node that is not dirty. See `plan.expiry.orphans`."""
+"""Removes the orphans of an erased id from one node that is not dirty.
+
+An orphan is an input row that a node still stores or counts, but that the node before it has dropped with its expired events.
+`fluvial.stream_apps.plan.views.expiry.orphans` decides how each node removes them.
+"""
 
 from collections.abc import Sequence
 from functools import partial
@@ -44,7 +48,7 @@ def remove_orphans(
 def _find_orphans(
     runner: NodeRunner, removal: RemoveInput, side: int, mark: ErasureMark, remaining_rows: pa.Table | None
 ) -> pa.Table | None:
-    """Return their removals."""
+    """Return the removals of the orphans in the store of one input, or None if that store has no column with the id."""
     store = runner.stores[side]
     if not (columns := removal.id_columns[side] & set(store.schema.names)):
         return None

@@ -1,6 +1,7 @@
-"""Bundles: the records of the shared shuffle topic in a routed division.
+"""Bundles: the records of the shared shuffle topic in a routed division, where routers copy each table into a task topic.
 
-A bundle has the pieces that all views send to one receiver at one offset of the sender, so further views only add bytes.
+A piece is a shuffled message, or a part of a large one. A bundle has the pieces that all views send to one receiver at one offset
+of the sender, so further views only add bytes.
 Which views are in it depends on which run together at that moment. Receivers therefore drop repeated pieces, and not records.
 """
 
@@ -25,7 +26,7 @@ _PIECE_HEADER = struct.Struct(">HhI?I")
 
 @dataclass(slots=True)
 class _Bundle:
-    """A record that is being filled. An address is a part and its recipients; ``lines`` numbers them."""
+    """A record that is being filled. ``lines`` numbers its addresses, each of which names a part and its recipients."""
 
     first: Sending
     partition: int
@@ -57,7 +58,7 @@ class BundledRecords(ShuffledRecords):
             yield bundle.partition, fields
 
     def _fill_bundles(self) -> Iterator[_Bundle]:
-        """Yield the bundles in the order of their offsets, which keeps that of each runner's pieces."""
+        """Yield the bundles in the order of their offsets, which preserves the order of each runner's pieces."""
         groups = defaultdict[tuple[int, int], list[_Bundle]](list)
         for sending, piece in self._records:
             bundles = groups[sending.sender_offset, piece.partition]
@@ -69,7 +70,7 @@ class BundledRecords(ShuffledRecords):
 
 
 def route_bundles(flow: Flow) -> Routes:
-    """Return whom the pieces in a batch of bundles are for, or raise `UnknownFormatError`."""
+    """Return the pieces in a batch of bundles, by recipient and part. Raises `UnknownFormatError`."""
     routes: Routes = defaultdict(list)
     events = flow.batch.events
     rows = np.flatnonzero(flow.batch.kind == EVENT)

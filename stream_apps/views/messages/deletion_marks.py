@@ -1,9 +1,10 @@
 """A *deletion mark* removes the events that a ``DELETE`` has selected. It lists them, so that no reader evaluates a condition.
 
-Events are named by their offsets, which no edit changes. Renumbered events have none, and their numbers differ from one rebuild
-to the next. They are named by hashes of their values instead, in every partition, because their records may be in any.
+Events are named by their offsets, which no edit changes. Renumbered events, whose offsets are unknown or belong to another
+partition, have numbers that differ from one rebuild to the next. They are named by hashes of their values instead, in every
+partition, because their records may be in any.
 
-A lasting mark names events by their values too. It is in the own topic of the table, for a rebuild that lacks the other marks.
+A lasting mark names events by their values too. It is in the table's own topic, for a rebuild that lacks the other marks.
 """
 
 import json
@@ -28,23 +29,25 @@ from fluvial.stream_apps.views.tables.events import offset_of_event
 
 log = logging.getLogger(__name__)
 
-# The first has a `DeletionMark` as a JSON object, but for its events. The second has these, as little-endian int64.
+# The first header has a `DeletionMark` without its events, as a JSON object. The second has the events, as little-endian int64.
 DELETION_HEADER = "fluvial-delete"
 EVENTS_HEADER = "fluvial-delete-events"
-# In the place of the first, in a lasting mark.
+# A lasting mark has this header instead of `DELETION_HEADER`.
 LASTING_HEADER = "fluvial-delete-lasting"
 
 
 @dataclass(frozen=True, eq=False)
 class DeletionMark:
-    """Removes some events of one partition. Columns have their names at that time, and the types of `describe_types`.
+    """Removes some events of one partition. Columns have the names and types that they had when the mark was written.
 
     Attributes:
         statement: a random id, which all marks of one ``DELETE`` share.
-        events: their ascending offsets, or with ``hashed_columns`` their ascending `fingerprint_rows`. Not empty.
-        end_offset: the statement has not seen the events from here on, so these stay.
+        events: the ascending offsets of the events, or with ``hashed_columns`` their ascending `fingerprint_rows`. It is never
+            empty.
+        end_offset: the statement has not seen the events from this offset on, so they stay.
         identity: the columns of the table's identity.
-        time_column: its time, if it has one. The events have positions from ``first_position`` through ``last_position`` in it.
+        time_column: the name and type of the table's time column, if it has one. The events have positions from
+            ``first_position`` through ``last_position`` in that column.
     """
 
     statement: str
@@ -94,7 +97,7 @@ def describe_types(table: SqlTable) -> dict[str, str]:
 
 
 def describe_time(table: SqlTable) -> dict[str, str]:
-    """Return the same for only its time."""
+    """Return the name and the type of a table's time column, or an empty mapping if it has none."""
     return {table.time: describe_types(table)[table.time]} if table.time else {}
 
 
@@ -114,7 +117,7 @@ def read_deletion_marks(records: RecordColumns, header: str = DELETION_HEADER) -
 
 
 def list_undone_marks(records: RecordColumns, statements: Collection[str]) -> list[int]:
-    """Return the offsets of the marks of some statements; see `TableRebuild.undone_deletions`."""
+    """Return the offsets of the deletion marks that belong to some ``DELETE`` statements, which have been undone."""
     marks = read_deletion_marks(records) if statements else {}
     return [offset for offset, mark in marks.items() if mark.statement in statements]
 

@@ -25,5 +25,5 @@ def time_of(epoch: int) -> int:
 
 
 def number_epoch(era: int, time_ms: int) -> int:
-    """Return the epoch of an era that has a time."""
+    """Return the number of the epoch with this time in an era."""
     return time_ms if era == 0 else FIRST_ERA_START + (era - 1) * _ERA_LENGTH + time_ms

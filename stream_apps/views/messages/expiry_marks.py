@@ -13,9 +13,10 @@ from fluvial.base.formats.record_batches import null_value_longs
 RETENTION_HEADER = "fluvial-retention"
 # On a mark that a router has forwarded: its broker time in the table's own topic.
 TIME_HEADER = "fluvial-time"
-# On the same marks: the generation of that router.
+# On a mark that a router has forwarded: the generation of that router.
 ROUTER_HEADER = "fluvial-router"
-# Each step rewrites the files that it divides. The horizon takes so many in one retention, but at least one a day.
+# Each step of the horizon rewrites the files that it divides. The horizon takes this many steps in one retention, but at least
+# one a day.
 STEPS_PER_RETENTION = 24
 
 
@@ -57,7 +58,7 @@ def list_fenced_marks(records: RecordColumns, router_generation: int) -> list[in
 
 
 def trace_horizon(records: RecordColumns, horizon_ms: int) -> I64:
-    """Return the horizon at each record, given the one before them."""
+    """Return the horizon at each record, given the horizon before the first."""
     horizons = np.full(len(records), horizon_ms, np.int64)
     for offset, of_mark in read_horizons(records).items():
         horizons[records.offset.searchsorted(offset)] = max(of_mark, horizon_ms)

@@ -31,8 +31,8 @@ class ForwardedMark:
     """A mark at an offset of the first partition, as the records for its tasks.
 
     Attributes:
-        epoch: the one that it ends, if it is a barrier.
-        purpose: all else that a barrier says. Those of different workers for the same views agree in it.
+        epoch: the epoch that it ends, if it is a barrier.
+        purpose: everything else that a barrier says. The barriers that different workers write for the same views agree in it.
     """
 
     offset: int
@@ -73,9 +73,9 @@ def read_forwarded_marks(records: RecordColumns, table: SqlTable, generation: in
 
 
 def drop_superseded_barriers(marks: Sequence[ForwardedMark]) -> list[ForwardedMark]:
-    """Of the barriers with one purpose, keep only that of the latest epoch. The marks must have no records between them.
+    """Among barriers with the same purpose, keep only the one with the latest epoch. No records may lie between the marks.
 
-    All workers write one when a burst of records ends a quiet time. Each would cost every pair of tasks a record.
+    All workers write a barrier when a burst of records ends a quiet time. Each barrier would cost every pair of tasks a record.
     """
     latest = {mark.purpose: mark for mark in sorted(marks, key=attrgetter("epoch"))}
     return [mark for mark in marks if mark.epoch == LOCAL_EPOCH or mark is latest[mark.purpose]]

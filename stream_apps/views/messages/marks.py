@@ -30,26 +30,31 @@ log = logging.getLogger(__name__)
 MARK_KEY = b"\0fluvial-views"
 ERASURE_HEADER = "fluvial-erase"
 ALERT_HEADER = "fluvial-alerts"
-# On a refresh mark: the views take over from their former versions here; see `Switchover`.
+# On a refresh mark: edited views take over from their replaced versions here, as `Switchover` explains.
 SWITCHOVER_HEADER = "fluvial-switchover"
 # Followed by the name of a view. The value is its generation.
 REFRESH_HEADER = "fluvial-refresh."
 # On a refresh mark: the epoch that it ends. The marks of views without epochs lack it.
 EPOCH_HEADER = "fluvial-epoch"
-# Its value in a mark that is only in one partition.
+# The value of that header in a mark that is written to only one partition.
 LOCAL_EPOCH = 0
 # On a refresh mark: the ``worker.view_memory_mb`` that applies to the view from here on.
 MEMORY_HEADER = "fluvial-view-memory"
 _MIN_MEMORY_MB = 256
 _MAX_EPOCH = (1 << 63) - 1
-# An erasure mark has at least so many buckets. With many ids it has more, so that as few values need the slow hash.
+# An erasure mark has at least this many buckets. With many ids it has more, so that the share of values that need the slow hash
+# stays low.
 _BUCKETS = 256
 _BUCKETS_PER_ID = 32
 _MAX_BUCKETS = 1 << 22
 
 
 def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> ProducerRecord:
-    """Return a mark. It is stored as a tick for the earliest possible time, which tells it from the ticks in old topics."""
+    """Return a mark with one header.
+
+    Old topics have ticks, which are records without a value that carry a time. A mark is stored as a tick for the earliest
+    possible time, which tells it from these.
+    """
     headers = ((TICK_HEADER, b"%d" % EARLIEST_MS), (header, value), build_version_header(MARK))
     return ProducerRecord(MARK_KEY if plan.upstream is None else None, None, headers, partition)
 
@@ -57,14 +62,14 @@ def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> P
 def refresh_mark(
     plan: TopicPlan, partition: int, generations: Mapping[str, int], epoch: int = LOCAL_EPOCH
 ) -> ProducerRecord:
-    """Return a mark at which some views refresh. ``generations`` is by their names."""
+    """Return a mark at which some views refresh. ``generations`` has the generation of each view, by name."""
     mark = mark_record(plan, partition, EPOCH_HEADER, b"%d" % epoch)
     headers = [(REFRESH_HEADER + view, b"%d" % generation) for view, generation in generations.items()]
     return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
 
 
 def switchover_mark(plan: TopicPlan, partition: int, generations: Mapping[str, int]) -> ProducerRecord:
-    """Return the mark after which some edited views publish their changes. ``generations`` is by their names."""
+    """Return the mark after which some edited views publish their changes. ``generations`` has their generations, by name."""
     mark = mark_record(plan, partition, SWITCHOVER_HEADER, b"1")
     headers = [(REFRESH_HEADER + view, b"%d" % generation) for view, generation in generations.items()]
     return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
@@ -81,7 +86,8 @@ def read_switchover(records: RecordColumns, row: int, view: str) -> int | None:
 def add_mark(marks: list[ProducerRecord], mark: ProducerRecord) -> None:
     """Add a view's own mark to those for one partition. Views share one record, except for an `AlertMark`."""
     if marks and all(EPOCH_HEADER in dict(one.headers) for one in (marks[-1], mark)):
-        # A former version of a view follows the new one. It may need its own generation, and the new one accepts any.
+        # The mark of a replaced version follows the mark of the new version, and wins. The replaced version may need its own
+        # generation, and the new one accepts any.
         headers = dict(marks.pop().headers) | dict(mark.headers)
         mark = ProducerRecord(mark.key, None, tuple(headers.items()), mark.partition)
     marks.append(mark)
@@ -93,7 +99,8 @@ class EpochMark:
 
     Attributes:
         time_ms: its own timestamp.
-        max_time_ms: the records before it cannot have arrived later. One that says so counts as arrived with its predecessor.
+        max_time_ms: the latest time at which a record before the mark can have arrived. A record with a later timestamp counts as
+            having arrived together with its predecessor.
     """
 
     epoch: int
@@ -132,7 +139,8 @@ class AlertMark:
     A mark without either attribute says that a rebuilt view has replaced its predecessor: its rows count from here on.
 
     Attributes:
-        through: None: they do not begin yet. Before the first epoch, the changes up to this offset fire or resolve.
+        through: None if the alerts do not begin yet. Before the first epoch, the changes up to this offset fire or resolve
+            alerts.
         inherited: the active alerts of earlier generations, each as the fields of an `Alert`.
     """
 
@@ -156,14 +164,14 @@ class AlertMark:
 
 @dataclass(frozen=True, slots=True)
 class ErasureMark:
-    """Removes the stored rows in which a column has one of some ids. The mark does not contain these.
+    """Removes the stored rows in which a column has one of some ids. The mark contains only hashes of the ids.
 
     Attributes:
-        hashes: salted cryptographic hashes of their texts.
-        buckets: some bits of a fast hash of each, so that few values need the slow one.
-        is_for_all_views: if not, a view with a private copy only erases by the columns that it needs.
-        expiring_tables: those with a retention that get this mark. Views remove the orphans of their events.
-        bucket_count: a power of two. Hashes are divided among so many buckets.
+        hashes: salted cryptographic hashes of the ids as texts.
+        buckets: some bits of a fast hash of each id, so that few values need the slow hash.
+        is_for_all_views: if not, a view with a private copy of the table only erases by the columns that it needs.
+        expiring_tables: the tables with a retention that get this mark. Views remove the orphans of their expired events.
+        bucket_count: the number of buckets among which the fast hashes are divided. It is a power of two.
     """
 
     column: str
@@ -186,7 +194,7 @@ class ErasureMark:
 
     @classmethod
     def from_json(cls, text: bytes) -> Self:
-        """Undo `to_json`."""
+        """Restore a mark from the result of `to_json`."""
         fields = json.loads(text)
         hash_id(fields["salt"], b"")  # fails for an invalid salt
         bucket_count = _limit_buckets(int(fields.get("bucket_count", _BUCKETS)))
@@ -212,7 +220,7 @@ class ErasureMark:
         return mark_record(plan, partition, ERASURE_HEADER, self.to_json())
 
     def rename_column(self, new_names: Mapping[str, str]) -> Self:
-        """Return the mark for a table whose columns have got new names, which are listed by the former ones."""
+        """Return the mark for a table whose columns were renamed. ``new_names`` maps old names to new ones."""
         return replace(self, column=new_names.get(self.column, self.column))
 
     def find_rows(self, rows: pa.Table, columns: Collection[str]) -> Mask:

@@ -33,7 +33,7 @@ from fluvial.stream_apps.worker.usage import Usage
 MAX_RECORD_BYTES = 990_000
 # A deletion notes its empty lists as null, so it can be a little larger than its row.
 MAX_DELETION_BYTES = 999_000
-# The bits of an id that stay beside a sign and the microseconds, which take ten.
+# The bits of a row's id that remain in a published id beside the sign and the ten bits of the microseconds.
 OWN_ID_BITS = 53
 
 
@@ -51,8 +51,8 @@ class ViewChanges(ResultChanges):
     """What one refresh has changed in a view, and the version of these changes.
 
     ``rows`` is an Arrow table with the view's columns, an id and a sign. An id has at most one removal, and then one addition.
-    If the view has several logical partitions, the column `PARTITION` has that of each row. ``partition`` and ``offset`` are of
-    the task.
+    If the view has several logical partitions, the column `PARTITION` has the logical partition of each row. ``partition`` and
+    ``offset`` refer to the task.
     """
 
     view: PlannedView
@@ -62,9 +62,9 @@ class ViewChanges(ResultChanges):
     offset: int
     # Kafka's timestamp of the record at that offset.
     time_ms: int = 0
-    # The usage of the view, for which encoding counts.
+    # The resource usage of the view, to which the time of encoding is added.
     usage: Usage = field(default_factory=Usage, compare=False, repr=False)
-    # See `KeptGeneration`.
+    # Is added to the offset to give the version, after an edit that has kept the generation of the rows (`KeptGeneration`).
     version_base: int = 0
 
     def encode(
@@ -86,7 +86,7 @@ def encode_changes(
 ) -> tuple[Spans, Spans, Mask]:
     """Return the keys and values of records, and which are deletions.
 
-    A row that Kafka would reject must not stop all others. It is reported in ``failures``, and its former version is deleted.
+    A row that Kafka would reject must not stop all others. It is reported in ``failures``, and its previous version is deleted.
     """
     records, is_deletion = changes_to_records(changes)
     values = encoder.encode(records.columns)
@@ -114,7 +114,7 @@ def _report_too_large(changes: ViewChanges, records: TopicColumns, rows: I64, to
 
 
 def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
-    """Return the records of some changes, and which of them are deletions. Those have only the primary key.
+    """Return the records of some changes, and a mask of the deletions. A deletion has only the primary key.
 
     An update that keeps its primary key is just an upsert: a deletion would win, because both have the same version.
     """
@@ -213,7 +213,7 @@ def _find_overwritten(layout: ViewLayout, cells: Mapping[str, Any], is_removal: 
 async def publish_deletions(
     publisher: Publisher, encoder: Encoder, view: PlannedView, cells: pa.Table, versions: I64
 ) -> None:
-    """Publish a deletion with each version, for the rows that have these cells."""
+    """Publish a deletion for each row of ``cells``, with the version that ``versions`` has for it."""
     keys = cells.select([*view.layout.partition_key, *view.layout.clustering])
     generations, offsets = np.divmod(versions, MAX_OFFSET + 1)
     records = cells_to_records(view, _with_blank_cells(view, keys), generations, offsets)

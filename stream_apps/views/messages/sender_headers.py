@@ -17,7 +17,7 @@ from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, REPLACE
 
 
 def build_reset_headers(is_reset: Mask) -> dict[str, Spans] | None:
-    """Return the headers that `Publisher.publish` needs for some records, if any."""
+    """Return the headers with which `Publisher.publish` marks the records that reset their version, or None if no record does."""
     if not is_reset.any():
         return None
     return {RESET_HEADER: spans_from_strings([b"1" if one else None for one in is_reset.tolist()])}

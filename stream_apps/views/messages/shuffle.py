@@ -30,10 +30,10 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays, CollectedRecor
 # Well below Kafka's limit for a record. A row may be larger than this.
 PIECE_BYTES = 512 << 10
 ROWS_PER_STREAM = 20_000
-# A barrier has its first one, two or three fields, as big-endian numbers. Every Arrow stream is longer.
+# A barrier is encoded as its first one, two or three fields, as big-endian numbers. Every Arrow stream is longer.
 _BARRIER_LAYOUTS = {8: ">Q", 16: ">QQ", 24: ">QQQ"}
 _MARK_PREFIX = b'{"column":'
-# By the name and the id of a schema.
+# The cached Avro writers, by the name and the id of their schema.
 _WRITERS: dict[tuple[str, int], DatumWriter] = {}
 
 
@@ -49,8 +49,8 @@ class Purge:
     """The message after the removals of an erasure. The receiver must rewrite the files that still have those rows.
 
     Attributes:
-        mark: if it has one, the receiver must also remove its orphans; see `dataflow.erasures`.
-        remaining_rows: all rows with the id that the sender still has for this receiver, like `Changes`.
+        mark: the erasure mark, if the receiver must also remove its orphans. `dataflow.erasures` explains them.
+        remaining_rows: all rows with the id that the sender still has for this receiver, as an Arrow stream.
     """
 
     mark: ErasureMark | None = None
@@ -62,7 +62,7 @@ class Barrier:
     """Ends an epoch for one sender.
 
     Attributes:
-        horizon_ms: that of the table that has sent it, or 0.
+        horizon_ms: the horizon of the table that has sent it, or 0.
         checksum: what `ShuffleChecksums` expects of the rows that the receiver has got, in a view with functions.
     """
 
@@ -107,10 +107,10 @@ class Piece:
     """A message, or a part of a large one, in a fetched batch. All its recipients get the same object.
 
     Attributes:
-        row: that of its record in `Flow.records`.
+        row: the index of its record in `Flow.records`.
         number: how many pieces precede it in that record.
-        position: the offset of its sender, and its sequence there.
-        size_bytes: how much closer it brings the next refresh.
+        position: the offset at which its sender has sent it, and its sequence number there.
+        size_bytes: how many bytes it counts towards the next refresh.
     """
 
     row: int
@@ -141,12 +141,12 @@ def encode_message(message: Message) -> bytes:
 
 
 def encode_purge(purge: Purge) -> bytes:
-    """Return a line with its mark, followed by its remaining rows; without a mark, nothing."""
+    """Return a line with the purge's mark, followed by its remaining rows. A purge without a mark is encoded as no bytes."""
     return b"" if purge.mark is None else purge.mark.to_json() + b"\n" + bytes(purge.remaining_rows or b"")
 
 
 def decode_purge(content: bytes) -> Purge:
-    """Undo `encode_purge`."""
+    """Return the purge that `encode_purge` has encoded."""
     mark, _, remaining_rows = content.partition(b"\n")
     return Purge(
         ErasureMark.from_json(mark) if mark else None, pa.py_buffer(remaining_rows) if remaining_rows else None
@@ -154,7 +154,7 @@ def decode_purge(content: bytes) -> Purge:
 
 
 def decode_message(content: bytes, sender: Sender) -> Message:
-    """Undo `encode_message`, or raise `UnknownFormatError`."""
+    """Return the message that `encode_message` has encoded. Raises `UnknownFormatError` for any other bytes."""
     if not content:
         return Purge()
     if layout := _BARRIER_LAYOUTS.get(len(content)):
@@ -175,7 +175,7 @@ def choose_partitions(exchange: Exchange, changes: pa.Table, partitions: int) ->
 
 
 def partition_changes(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[tuple[int, Changes]]:
-    """Yield the messages for some changes, each after its receiver."""
+    """Yield the messages for some changes, as pairs of the receiving partition and the message."""
     targets = choose_partitions(exchange, changes, partitions)
     changes = _select_sent(exchange, changes)
     for partition in np.bincount(targets).nonzero()[0].tolist():
@@ -187,7 +187,7 @@ def partition_changes(exchange: Exchange, changes: pa.Table, partitions: int) ->
 def partition_remaining_rows(
     exchange: Exchange, mark: ErasureMark, remaining_rows: pa.Table | None, partitions: int
 ) -> Iterator[tuple[int, Purge]]:
-    """Yield a purge for every receiver, after its number."""
+    """Yield a purge for every receiver, as pairs of the partition and the purge with that partition's remaining rows."""
     streams = {}
     if remaining_rows is not None:
         targets = choose_partitions(exchange, remaining_rows, partitions)
@@ -212,7 +212,7 @@ class ShuffledRecords(CollectedRecords):
     _records: list[tuple[Sending, SentPiece]] = field(default_factory=list)
 
     def add(self, sending: Sending, messages: Iterable[tuple[int, Message]]) -> None:
-        """Add messages, each after its receiver. A large one takes several pieces."""
+        """Add messages, given as pairs of the receiving partition and the message. A large message takes several pieces."""
         first = len(self._records)
         for partition, message in messages:
             content = memoryview(message.stream if isinstance(message, Changes) else encode_message(message))
@@ -244,13 +244,13 @@ def name_recipient(view: str, generation: int) -> str:
 
 
 def parse_recipient(recipient: str) -> tuple[str, int]:
-    """Undo `name_recipient`."""
+    """Return the view and the generation that `name_recipient` has combined."""
     view, _, generation = recipient.rpartition("@")
     return view, int(generation)
 
 
 def read_pieces(flow: Flow) -> Iterator[tuple[int, Piece]]:
-    """Yield the pieces of a batch that has one in each record, each after its row in `Flow.batch`."""
+    """Yield the pieces of a batch that has one in each record, as pairs of the record's row in `Flow.batch` and the piece."""
     events = flow.batch.events
     rows = np.flatnonzero(flow.batch.kind == EVENT)
     record_rows = flow.records.offset.searchsorted(flow.batch.offset[rows])
@@ -266,7 +266,7 @@ def read_pieces(flow: Flow) -> Iterator[tuple[int, Piece]]:
 
 
 def route_records(flow: Flow) -> Routes:
-    """Return whom the records of a batch of the shared topic of division 0 are for."""
+    """Return the pieces in a batch of the shared shuffle topic of division 0, by recipient and part."""
     routes: Routes = defaultdict(list)
     recipients = flow.batch.events.spans("recipients")
     parts = flow.batch.events.spans("part")

@@ -1,6 +1,7 @@
 """The headers on the records of an ``INSERT``, an import, or a ``DELETE`` in a changing table.
 
-Records of other producers lie between these, and routers give them other offsets. So each says which write it belongs to.
+Records of other producers lie between them, and routers give them other offsets. So each record names the write to which it
+belongs.
 """
 
 from collections.abc import Collection
@@ -10,7 +11,7 @@ import numpy as np
 from fluvial.base.formats.columnar.records import Mask, RecordColumns
 from fluvial.base.formats.record_batches import header_values
 
-# Has the id of the write. After an undo of that, a rebuild leaves the record out; see `Rebuild.undone_deletions`.
+# Its value is the id of the write. After an undo of the write, a rebuild leaves the record out (`TableRebuild.undone_deletions`).
 WRITE_HEADER = "fluvial-write"
 
 

@@ -27,9 +27,9 @@ from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.fold_input import FoldProjection
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# Sorting begins with a batch that has so many scopes of one time,
+# Sorting begins with a batch that has at least this many scopes with the same time.
 MANY_SCOPES = 8_192
-# unless it has more rows for each: updating a scope costs about as much as sorting these.
+# It does not begin if the batch has more rows than this for each scope. Sorting them costs about as much as updating the scope.
 MAX_ROWS_PER_SCOPE = 8
 # A longer backlog is sorted and applied in pieces of this size.
 MAX_SORTED_BYTES = 2 << 30
@@ -54,11 +54,11 @@ class BacklogSorter(RunnerWrapper):
         node = self._node
         for store in self.stores:
             store.expect_sorted_writes()
-        # Then times are sorted first, so that each file of the node still covers few of them.
+        # If the scopes include a time, rows are sorted by time first, so that each file of the node still covers few times.
         self._is_by_time = all(is_near_in_time(one, self._types) and one.position in one.scope for one in node.accesses)
         self._filling: ExternalSort | None = None
         self._draining: ExternalSort | None = None
-        # Of the last large batch of each input.
+        # The median scope of the last large batch of each input.
         self._median_scopes = np.full(len(node.inputs), _LEAST_SCOPE)
 
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table | None:
@@ -122,11 +122,11 @@ class BacklogSorter(RunnerWrapper):
         return has_advanced and is_narrow and len(self._node.inputs) == 1
 
     def forget_keys(self) -> None:
-        """Forget the scopes of earlier batches. That of an integer key can be that key itself."""
+        """Forget the scopes of earlier batches, because the scope of an integer key can be that key itself."""
         self._median_scopes[:] = _LEAST_SCOPE
 
     def _add(self, inputs: Inputs) -> None:
-        """Let changes wait."""
+        """Add changes to the sort that is being filled."""
         for side, changes in enumerate(inputs):
             if changes is not None:
                 self._filling = self._filling or self._open_sort()

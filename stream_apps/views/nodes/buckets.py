@@ -23,7 +23,7 @@ class Bucket(NamedTuple):
 
 
 def find_buckets(node: Map, types: Mapping[str, str]) -> dict[str, Bucket]:
-    """Return the computed columns that the statement of a node can do without."""
+    """Return the computed columns that are time buckets of a fixed width, which the node's statement can leave out."""
     # Otherwise, these columns would count in the ids of rows, or in where a large result is divided.
     has_fixed_size = all(
         is_time(types[one]) or is_number(types[one]) or types[one] == "BOOLEAN" for one in node.computed

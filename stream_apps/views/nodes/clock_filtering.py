@@ -1,4 +1,4 @@
-"""Runs a `ClockFilter`: each advance of the clock starts a sweep."""
+"""Runs a `ClockFilter`. Each advance of the clock starts a sweep: a visit of the stored rows whose condition may have changed."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -19,17 +19,21 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# How far it looks ahead for due rows. A bound need not be invertible, so it is computed for each of these times.
+# The distances at which it looks ahead for due rows. A bound need not be invertible, so it is computed for each of these times.
 LOOK_AHEAD_MS = (0, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)
-# `find_next_change` divides a span into so many steps, and then the first step with due rows, until that is short enough.
+# `find_next_change` divides a span into this many steps. It repeats that with the first step that has due rows, until a step is
+# short enough.
 SEARCH_STEPS = 64
 SEARCH_PRECISION_MS = 500
-# Before the first epoch. No row passes, so a backlog does not pass on its history only to remove it again.
+# The time before the first epoch. No row passes then, so a backlog does not pass on its history only to remove it again.
 _NO_TIME = 0
 
 
 class _Clock(NamedTuple):
-    """The start of the int64 array ``clock``. The region and any key at which a sweep continues follow."""
+    """The times of the node, which a checkpoint has at the start of the int64 array ``clock``.
+
+    In that array, they are followed by the region and the key, if any, at which a sweep continues.
+    """
 
     target_ms: int = _NO_TIME  # the time to which the node must advance
     time_ms: int = _NO_TIME  # a sweep leads from this time
@@ -108,7 +112,7 @@ class ClockFilterRunner(NodeRunner):
         return None if time_ms == _NO_TIME else self._compute_bounds(time_ms)[:1]
 
     def _compute_bounds(self, time_ms: int) -> pa.Table:
-        """Return the bounds at each time of `LOOK_AHEAD_MS` after one."""
+        """Return the bounds at a time plus each distance of `LOOK_AHEAD_MS`."""
         if time_ms not in self._bounds:
             self._bounds[time_ms] = self._query_bounds(time_ms + np.array(LOOK_AHEAD_MS))
         return self._bounds[time_ms]
@@ -119,7 +123,7 @@ class ClockFilterRunner(NodeRunner):
         return self._workspace.run(query, [pa.table({self._node.clock: times})], self._types)
 
     def find_next_change(self, within_ms: int) -> float:
-        """Return a time at which the first stored row has just become due; infinity if none is due within a span."""
+        """Return a time just after the first stored row becomes due, or infinity if no row is due within ``within_ms``."""
         if self.status.is_dirty or self._clock.time_ms == _NO_TIME:
             return _NO_TIME
         due_ms = math.inf

@@ -1,4 +1,4 @@
-"""Spares a `Map` its statement while that would only copy or divide columns, as the formulas after a total nearly always do."""
+"""Computes a `Map` without DuckDB if it only copies or divides columns, as the formulas after a total nearly always do."""
 
 import re
 from collections.abc import Mapping

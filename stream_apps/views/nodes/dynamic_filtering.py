@@ -1,4 +1,4 @@
-"""Runs a `DynamicFilter`: each change of its second input starts a sweep."""
+"""Runs a `DynamicFilter`. Each change of its second input starts a sweep over the rows between the old and the new bounds."""
 
 from collections.abc import Mapping, Sequence
 
@@ -39,9 +39,9 @@ class DynamicFilterRunner(NodeRunner):
         self._waiting_rows, self._waiting_bounds = (
             ChangeQueue(workspace, [ID, SIGN, *one.columns]) for one in node.inputs
         )
-        # The bounds from which an unfinished sweep leads to the stored ones.
-        self._former_bounds = ChangeQueue(workspace, self._bound_columns)
-        self.queues = [self._waiting_rows, self._waiting_bounds, self._former_bounds]
+        # The bounds at which an unfinished sweep has begun. It leads to the stored bounds.
+        self._old_bounds = ChangeQueue(workspace, self._bound_columns)
+        self.queues = [self._waiting_rows, self._waiting_bounds, self._old_bounds]
         self._sweeper = Sweeper(node, types, workspace, row_store, [ID, SIGN, *node.columns])
 
     @property
@@ -55,7 +55,7 @@ class DynamicFilterRunner(NodeRunner):
         outputs = [self._sweeper.no_changes]
         bounds = self._read_bounds()
         if self._sweeper.is_sweeping:
-            outputs.append(self._sweep(self._former_bounds.take() if self._former_bounds else None, bounds))
+            outputs.append(self._sweep(self._old_bounds.take() if self._old_bounds else None, bounds))
         else:
             if self._waiting_rows:
                 outputs.append(self._sweeper.apply(consolidate(self._waiting_rows.take()), bounds))
@@ -75,10 +75,10 @@ class DynamicFilterRunner(NodeRunner):
         rows = self._bound_store.read(ALL_ROWS)
         return rows.select(self._bound_columns) if len(rows) == 1 else None
 
-    def _sweep(self, former_bounds: BoundValues, bounds: BoundValues) -> pa.Table:
-        changes = self._sweeper.sweep(former_bounds, bounds)
+    def _sweep(self, old_bounds: BoundValues, bounds: BoundValues) -> pa.Table:
+        changes = self._sweeper.sweep(old_bounds, bounds)
         if self._sweeper.is_sweeping:
-            self._former_bounds.append(former_bounds)
+            self._old_bounds.append(old_bounds)
         return changes
 
     def state(self) -> State:

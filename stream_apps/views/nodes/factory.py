@@ -62,7 +62,7 @@ def open_runner(
     *,
     is_append_only: bool,
 ) -> NodeRunner:
-    """Return the runner of a node. If it never gets a removal, it need not store the answers of functions."""
+    """Return the runner of a node. With ``is_append_only``, it never gets a removal, and need not store results of functions."""
     if isinstance(node, nodes.Fold):
         projection = open_fold_projection(view, node)
         fold_runner = WindowAggregateRunner(node, view.types, workspace, logical_partitions, projection)

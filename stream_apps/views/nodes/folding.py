@@ -28,7 +28,7 @@ _GROUP = "__group"
 class WindowAggregateRunner(RecomputeRunner):
     """Aggregates events by key and tumbling window, and stores only its output.
 
-    If a row of its input is removed, its group starts anew: the same changes add all that remains of it.
+    If a row of its input is removed, the row's group starts anew: the same changes add all events that remain in the group.
     """
 
     _node: Fold
@@ -97,7 +97,7 @@ class WindowAggregateRunner(RecomputeRunner):
         return with_columns(groups, {SCOPE: hash_rows(groups, access.scope), POSITION: positions_of(groups, access)})
 
     def adopt_totals(self, totals: pa.Table) -> None:
-        """See `SummaryRunner.adopt_totals`."""
+        """Store the partial results of groups that the node does not have yet, and pass nothing on."""
         self._replace(self._output.empty, [self._with_scopes(totals)])
 
     def _read_events(self, changes: pa.Table, failures: list[Failure]) -> pa.Table:

@@ -1,5 +1,7 @@
 """Runs a `Total` after a frozen join, or over a changing table with a retention. It stores its input only until that expires.
 
+A frozen join is one in which expired events keep the matches that they had.
+
 A total needs its input when it loses the row with a maximum, or nearly all of a sum of doubles. Nothing removes an expired row,
 so one *summary* for each group can stand for all of these: the partial results that the total would have of them alone.
 """

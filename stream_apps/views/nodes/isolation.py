@@ -1,6 +1,6 @@
 """Keeps a value that makes the statement of a `Recompute` fail from stopping other rows.
 
-Most expressions are computed row by row beforehand, and never get here. Of the others:
+Most expressions are computed row by row beforehand, in a `Map`, and never get here. The others are isolated like this:
 
     a join                  the pairs of rows for which the condition fails count as no match
     a scalar subquery       is run without the outer rows for which it has several rows
@@ -29,7 +29,8 @@ from fluvial.stream_apps.views.storage.workspace import ExpressionError, Workspa
 
 # One bad row can fail with any number of partners.
 MAX_REPORTED_PAIRS = 50
-# Each costs a binary search with the whole query. With more, the node has no rows.
+# The most rows that an undivided query leaves out. Each costs a binary search with the whole query. If more rows fail, the node
+# has no rows at all.
 MAX_OMITTED_ROWS = 32
 
 
@@ -53,12 +54,12 @@ class FailureIsolator:
     ) -> pa.Table:
         """Return the result of the node's statement, and add what is left out to ``failures``.
 
-        Halving leaves other work to the next refresh, so a view needs ``halves_subqueries`` to repeat the output of a plan
-        without epochs.
+        With ``halves_subqueries``, a scalar subquery with several rows raises an error too, so that its regions are halved.
+        Halving leaves other work to the next refresh, so a view needs this option to repeat the output of a plan without epochs.
 
         Raises:
-            ExpressionError: it fails, and the regions must be halved.
-            LimitExceededError: it exceeds the limits, and the regions must be halved.
+            ExpressionError: the statement fails, and the regions must be halved.
+            LimitExceededError: the statement exceeds the limits, and the regions must be halved.
         """
         try:
             return self._run(inputs, limits)
@@ -74,7 +75,7 @@ class FailureIsolator:
             raise
 
     def halve(self, regions: Regions, inputs: Sequence[pa.Table]) -> list[Regions]:
-        """Return two parts of some regions, or none if these have only one position with rows."""
+        """Return the two halves of some regions, or an empty list if the regions cannot be divided any further."""
         if len(regions) > 1:
             return [regions[: len(regions) // 2], regions[len(regions) // 2 :]]
         if not inputs:
@@ -139,7 +140,7 @@ class FailureIsolator:
         return rows
 
     def _report_by_arguments(self, rows: pa.Table, subquery: str, message: str) -> list[Failure]:
-        """Report a single row among those that give a subquery the same values."""
+        """Report one row for each group of rows that give a subquery the same arguments."""
         columns = self._node.inputs[0].columns
         arguments = sorted(columns_in(subquery).intersection(columns))
         groups = group_equal_rows(rows.select(arguments), hash_rows(rows, arguments), np.zeros(len(rows), np.int64))
@@ -152,7 +153,7 @@ class FailureIsolator:
     def _run_on_valid_rows(
         self, inputs: Sequence[pa.Table], failures: list[Failure], limits: StatementLimits
     ) -> pa.Table:
-        # The rows of all inputs are numbered through. If a pair fails, the later row is blamed, so each input is last once.
+        # The rows of all inputs are numbered consecutively. If a pair fails, the later row is blamed, so each input is last once.
         starts = np.cumsum([0, *map(len, inputs)])
         choices = []
         for start in starts[:-1]:

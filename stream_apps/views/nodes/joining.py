@@ -2,7 +2,8 @@
 
 A pair is added with the later of its rows, and removed with the first that is removed, so the output need not be stored. That
 requires one batch at a time: the other side must not change until all matches are passed on, which can take several refreshes.
-Equal keys are matched by their hashes. For further conditions, DuckDB finds the numbers of the matching rows.
+Equal keys are matched by their hashes. For further conditions, DuckDB finds the indexes of the matching rows. The partners of a
+change are the stored rows of the other side that it may match.
 """
 
 from collections.abc import Mapping, Sequence
@@ -58,18 +59,18 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # Each step reads up to a portion, even if few of these rows match.
 STEPS_PER_REFRESH = 8
-# In a backlog, updates wait for so many batches: a row that changes in each of them then revisits its matches only once.
+# In a backlog, updates wait for this many batches: a row that changes in each of them then revisits its matches only once.
 COALESCED_BATCHES = 32
-# Portions follow from the mean size of rows. This bounds the copies of one that is far larger.
+# Portions follow from the mean size of rows. This limit bounds the copies of a row that is far larger than the mean.
 MAX_JOINED_BYTES = 64 << 20
 
 
 class JoinProgress(NamedTuple):
     """How far a batch is joined. The int64 array ``progress`` has these fields, with the items of the key at its end."""
 
-    side: int = 0  # that of the batch, or of the last one
-    row: int = 0  # its first change with matches left
-    partner: Key = ()  # the key of that change's next partner, if it has more than a portion
+    side: int = 0  # the side of the current batch, or of the last batch
+    row: int = 0  # the index of the first change that has matches left
+    partner: Key = ()  # the key of that change's next partner, if its partners exceed a portion
 
 
 class DeltaJoinRunner(NodeRunner):
@@ -90,7 +91,8 @@ class DeltaJoinRunner(NodeRunner):
         self._isolator = FailureIsolator(replace(node, inputs=tuple(inputs), select=numbers), types, workspace)
         self._compared = [[*KEY_COLUMNS, *one.columns] for one in inputs]
         self._only_compares_keys = compares_only_keys(node, types)
-        # By changed side. Such partners need not be counted first, but the portions of earlier plans follow from the counts.
+        # For each side: whether a change has at most one partner. Such partners need not be counted first, but earlier plans must
+        # count them, because their portions follow from the counts.
         self._has_one_partner = [
             node.takes_shortcuts and is_unique_in(node.inputs[other], node.accesses[other]) for other in (1, 0)
         ]
@@ -136,7 +138,7 @@ class DeltaJoinRunner(NodeRunner):
         return RunnerStatus(is_dirty=any(self.queues), is_behind=is_behind)
 
     def read_output(self, inputs: Sequence[Rows]) -> Rows:
-        """The order of the rows follows from these alone."""
+        """Return all joined rows, by joining the stores again. Their order depends only on the stored rows."""
         del inputs
         return self._join_again(map(self._packings[0].unpack, self.stores[0].scan()))
 
@@ -215,7 +217,7 @@ class DeltaJoinRunner(NodeRunner):
                 return joined, JoinProgress(side, progress.row + end)
 
     def _find_partners(self, side: int, changes: pa.Table) -> tuple[Regions, I64]:
-        """Return the distinct regions of the other side in which sorted changes can match, and the number of each one's."""
+        """Return the distinct regions of the other side that sorted changes can match, and the index of each change's region."""
         accesses = self._node.accesses
         scopes, positions, _ = keys_of(changes)
         affected = find_affected(self.stores[side], accesses[side], Regions(scopes, positions, positions))
@@ -256,7 +258,7 @@ class DeltaJoinRunner(NodeRunner):
         return pa.table({ID: ids, **columns}).select(self._empty.schema.names)
 
     def _find_logical_partitions(self, side: int, changes: pa.Table, numbers: I64) -> I64:
-        """Return the logical partitions of the changes with some numbers."""
+        """Return the logical partitions of the changes at some indexes."""
         logical_partitions = self._logical_partitions.find(changes, side)
         return (
             logical_partitions[numbers]
@@ -265,7 +267,10 @@ class DeltaJoinRunner(NodeRunner):
         )
 
     def _match_keys(self, side: int, changes: pa.Table, partners: pa.Table, max_rows: int | None) -> list[I64]:
-        """Like `_match_in_sql`, if keys are the only condition. The partners are sorted. At most one side has null keys."""
+        """Return the indexes of the matching pairs, as one array for each input, if equal keys are the only condition.
+
+        The partners must be sorted, and at most one side may have null keys.
+        """
         scopes = numbers_of(changes, SCOPE)
         partner_scopes = numbers_of(partners, SCOPE)
         begins = partner_scopes.searchsorted(scopes)
@@ -285,7 +290,10 @@ class DeltaJoinRunner(NodeRunner):
     def _match_in_sql(
         self, side: int, inputs: Sequence[pa.Table], failures: list[Failure], max_rows: int | None
     ) -> list[I64]:
-        """Return the matching rows of each input. They follow the order of the changes, so a removal precedes its replacement."""
+        """Let DuckDB find the matching pairs, and return their indexes as one array for each input.
+
+        The pairs follow the order of the changes, so a removal precedes its replacement.
+        """
         numbered = [
             with_columns(rows.select(names), {ID: np.arange(len(rows))})
             for rows, names in zip(inputs, self._compared, strict=True)

@@ -17,7 +17,7 @@ _BY_ASCENDING_IDS = MergePolicy(large_merge_factor=24, has_ordered_scopes=True)
 
 
 class KeptEventsRunner(NodeRunner):
-    """Each event is a scope of its own. So the frozen state can name single events that an erasure has removed."""
+    """Stores each event as a scope of its own, so that the frozen state can name single events that an erasure has removed."""
 
     def __init__(
         self,

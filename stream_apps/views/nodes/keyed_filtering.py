@@ -13,7 +13,7 @@ from fluvial.stream_apps.views.storage.store import Store
 
 
 class KeyedFilterRunner(RecomputeRunner):
-    """A key whose bounds appear, disappear or are null affects all of its rows."""
+    """Filters rows by the bounds of their key. If the bounds appear, disappear or are null, all rows of the key are affected."""
 
     _node: KeyedFilter
 

@@ -1,11 +1,12 @@
 """Keeps the identity of rows independent of the task that computes them.
 
-In division 0, nodes seed their ids with their partition, and the primary key in Cassandra has that partition too. A resize must
-change neither. So later divisions use a row's *logical partition* instead: the partition that it would have had in division 0.
+In division 0, before any resize, nodes seed their ids with their partition, and the primary key in Cassandra has that partition
+too. A resize must change neither. So later divisions use a row's *logical partition* instead: the partition that it would have
+had in division 0.
 
-Most views have a single logical partition, and nothing is computed for them. With several, a gathered node derives the logical
-partition from its key. The maps and unions before the result may drop that key, so they pass the logical partition on in the
-column `LOGICAL_PARTITION`.
+Most views have a single logical partition, and nothing is computed for them. With several, a gathered node, which has all rows of
+a key, derives the logical partition from that key. The maps and unions before the result may drop the key, so they pass the
+logical partition on in the column `LOGICAL_PARTITION`.
 """
 
 import json
@@ -50,8 +51,8 @@ class LogicalPartitions:
     """The partitions with which a view has begun in one topic. Stored as JSON in the array ``logical_partitions`` of its runner.
 
     Attributes:
-        count: 1 if it has begun in a routed division.
-        partitioner: that of a table's producers. It only matters if the view `needs_partitioner`.
+        count: the number of partitions. It is 1 if the view has begun in a routed division.
+        partitioner: the partitioner of the table's producers. It only matters if the view `needs_partitioner`.
     """
 
     count: int = 1
@@ -59,7 +60,7 @@ class LogicalPartitions:
 
     @classmethod
     def from_array(cls, array: U8) -> Self:
-        """Undo `as_array`."""
+        """Restore an instance from the result of `as_array`."""
         return cls(**json.loads(array.tobytes()))
 
     def as_array(self) -> U8:
@@ -73,8 +74,8 @@ class NodeLogicalPartitions:
 
     Attributes:
         constant: the logical partition of all rows, unless there are ``finders``. For partial results, it is the task.
-        finders: for each input, a function of rows that have its key.
-        columns: `LOGICAL_PARTITION`, if the output of the node has that.
+        finders: for each input, a function that computes the logical partitions from rows with the input's key.
+        columns: the column `LOGICAL_PARTITION` if the output of the node has it, and otherwise empty.
     """
 
     task: int
@@ -91,11 +92,11 @@ class NodeLogicalPartitions:
         )
 
     def find_each(self, rows: pa.Table, side: int = 0) -> I64:
-        """Like `find`, but always return an array."""
+        """Return the logical partition of each row as an array, even if all rows have the same one."""
         return np.full(len(rows), self.find(rows, side), np.int64)
 
     def attach(self, rows: pa.Table) -> pa.Table:
-        """Return rows with ``columns``."""
+        """Return the rows with the column `LOGICAL_PARTITION`, if the output of the node needs it."""
         if not self.columns or LOGICAL_PARTITION in rows.schema.names:
             return rows
         return with_columns(rows, {LOGICAL_PARTITION: self.find_each(rows)})
@@ -145,7 +146,7 @@ def derive_logical_partitions(
 
 
 def list_fitting_partitioners(keys: pa.Array | pa.ChunkedArray, partition: int, count: int) -> set[str]:
-    """Return the partitioners that put all of some values of a table's key column into one of so many partitions."""
+    """Return the names of the partitioners that put all these keys of a table into ``partition``, out of ``count`` partitions."""
     record_keys = _as_record_keys(keys.unique().drop_null())
     fitting = {MURMUR2} if (partition_for(record_keys, count) == partition).all() else set()
     for name, choose in _OTHER_PARTITIONERS.items():

@@ -1,7 +1,7 @@
 """Runs a `Map` within the limits of a statement: divides changes that exceed them, and leaves out a row that does so alone.
 
-The ids of such rows are part of the state. So a removal is left out exactly if its addition was, also if a release with other
-limits has added the row.
+The ids of the rows that are left out are part of the state. So a removal is left out exactly if its addition was, even if a
+release with other limits has added the row.
 """
 
 from collections.abc import Mapping, Sequence
@@ -36,12 +36,12 @@ from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# A refresh ends after so much output, however few rows that is.
+# A refresh ends after this much output, however few rows that is.
 OUTPUT_BYTES = 32 << 20
 
 
 class MapRunner(NodeRunner):
-    """Maps changes in their order. Those beyond the rows of one refresh wait for the next."""
+    """Maps changes in their order. The changes that exceed the limits of one refresh wait for the next."""
 
     _node: Map
     traits = RunnerTraits(is_row_by_row=True, tracks_oversized=True)
@@ -89,11 +89,11 @@ class MapRunner(NodeRunner):
         return self._mapper.apply(changes, failures, limits)
 
     def _repeat(self, rows: pa.Table, limits: StatementLimits) -> pa.Table:
-        """Like `_apply`, for rows that it has added before. Their failures were reported then."""
+        """Return the output of rows that were added before. Their failures were reported then, and are ignored now."""
         return self._apply(rows, [], limits)
 
     def _map_or_split(self, changes: pa.Table, failures: list[Failure]) -> list[pa.Table]:
-        """Return the output, or none if the changes are left out, or now wait in parts at the front of the queue."""
+        """Return the output as a list. It is empty if the changes are left out, or were split and put first in the queue."""
         changes = self._drop_removals_of_oversized(changes)
         if not len(changes):
             return []

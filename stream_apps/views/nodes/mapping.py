@@ -1,4 +1,4 @@
-"""Evaluates a `Map`: DuckDB filters the changes and computes new columns, and the other columns pass it by."""
+"""Evaluates a `Map`: DuckDB filters the changes and computes new columns, and the other columns bypass DuckDB."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -27,7 +27,7 @@ from fluvial.stream_apps.views.storage.hashing import hash_rows, mix
 from fluvial.stream_apps.views.storage.workspace import ExpressionError, Workspace, format_rows, select_list
 from fluvial.stream_apps.views.tables.events import offset_of_event
 
-# An error message of its own costs a statement. Further rows that fail in one refresh share the first message.
+# Getting a row's own error message costs a statement. Beyond this many rows, failing rows share the first message.
 MAX_EXPLAINED_ROWS = 50
 
 
@@ -84,7 +84,10 @@ class Mapper:
         return output.select(names)
 
     def _apply_with_sketches(self, changes: pa.Table, limits: StatementLimits) -> pa.Table | None:
-        """Return None unless `SketchCalls` can read all sketches, and no row fails: its report would name the wrong columns."""
+        """Return the output, with sketches read outside DuckDB, or None if the original statement must run instead.
+
+        That is the case if `SketchCalls` cannot read all sketches, or if a row fails: its report would name the wrong columns.
+        """
         if self._after_sketches is None:
             return None
         calls, mapper = self._after_sketches
@@ -95,7 +98,7 @@ class Mapper:
         return None if failures else output
 
     def apply_in_parts(self, changes: pa.Table, failures: list[Failure]) -> pa.Table:
-        """Like `apply`, but divide the changes as needed, and leave out each row that exceeds a limit alone."""
+        """Return the changes of the output. Changes that exceed a limit are divided, and a row that does so alone is left out."""
         try:
             return self.apply(changes, failures, DEFAULT_LIMITS)
         except LimitExceededError as error:

@@ -26,7 +26,7 @@ from fluvial.stream_apps.views.storage.workspace import Workspace
 
 
 class MergeRunner(NodeRunner):
-    """Merges the partial results of partitions, in the order of their ids, so a removal repeats a sum of doubles bit by bit."""
+    """Merges the partial results of partitions in the order of their ids, so a removal repeats a sum of doubles exactly."""
 
     _node: Merge
 

@@ -2,7 +2,7 @@
 
     SELECT x, lag(x) OVER (PARTITION BY k ORDER BY t, __id) …        becomes        SELECT x, __neighbour0 …
 
-Both have the same result, so this is no part of the plan.
+Both statements have the same result, so this rewrite is not part of the plan.
 """
 
 from collections.abc import Mapping
@@ -40,7 +40,7 @@ _DIRECTIONS = {"lag": -1, "lead": 1}
 
 
 class Neighbour(NamedTuple):
-    """The value of a column so many rows later in the same scope."""
+    """The value of a column ``distance`` rows later in the same scope. A negative distance means an earlier row."""
 
     column: str
     distance: int
@@ -56,7 +56,7 @@ class NeighbourStatement:
     key: tuple[str, ...]
 
     def accepts(self, rows: pa.Table) -> bool:
-        """Return whether it can stand in for the node's own statement."""
+        """Return whether it can replace the node's own statement for these rows: with equal results, and with small copies."""
         magnitudes = np.abs(numbers_of(rows, POSITION))
         is_null = magnitudes == LAST
         if (magnitudes[~is_null] > _MAX_EXACT_POSITION).any() or self._has_colliding_keys(rows):
@@ -71,7 +71,7 @@ class NeighbourStatement:
         return bool(key_count > np.count_nonzero(starts_of(scopes)))
 
     def add_neighbours(self, rows: pa.Table) -> pa.Table:
-        """Return its input for rows in the order of their store."""
+        """Return the rows with a column for each neighbour. They must be in the order of their store."""
         scopes = numbers_of(rows, SCOPE)
         for name, neighbour in self.neighbours.items():
             rows = with_columns(rows, {name: _shift(as_array(rows[neighbour.column]), scopes, neighbour.distance)})

@@ -1,6 +1,6 @@
 """Runs an `OuterJoin` as an inner join, in which a key without rows on an optional side has a missing row of nulls there.
 
-Missing rows are not stored. One is removed when its key gets a first match (see `first_matches`), and added when that goes.
+Missing rows are not stored. One is removed when its key gets a first match (see `first_matches`), and added when that match goes.
 Both give their pairs the same ids, so the first like of a post updates the post's row, and leaves no tombstone:
 
     +like       becomes     −missing +like      and yields      −(post, null) +(post, like)
@@ -34,9 +34,9 @@ from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
-# In a batch: 1 for a missing row. That has the values of its first match, of which only the key counts.
+# A column of batches that is 1 for a missing row. Such a row has the values of its first match, of which only the key counts.
 _IS_MISSING = "__is_missing"
-# In the place of a row number.
+# Stands for a missing row in an array of row indexes.
 _MISSING = -1
 
 

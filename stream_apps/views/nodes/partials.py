@@ -23,7 +23,10 @@ _PLAIN_NUMBERS = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "FLOAT", "DOUBLE")
 def fold_groups(
     key: Sequence[str], partials: Mapping[str, Partial], previous: pa.Table, changes: pa.Table
 ) -> tuple[pa.Table, I64]:
-    """Return the previous groups and then the new ones, with their results after some changes; and the group of each change."""
+    """Add changes to the partial results of their groups.
+
+    Return the previous groups followed by the new groups, with their updated results, and the index of each change's group.
+    """
     keys = concat_rows([rows.select([SCOPE, POSITION, *key]) for rows in (previous, changes)])
     index = group_equal_rows(keys.select(key), numbers_of(keys, SCOPE), numbers_of(keys, POSITION))
     new_groups = len(index.first_rows) - len(previous)
@@ -52,7 +55,7 @@ def fold_partial(partial: Partial, previous: pa.Array, rows: pa.Table, groups: I
         weights = weights * find_valid(values)
     if partial.condition is not None:
         weights = weights * np.asarray(as_array(rows[partial.condition]).fill_null(False))
-    # Other sums than those of counts have 128 bits.
+    # Sums of counts have 64 bits. All other sums of integers have 128 bits.
     if partial.function == "count" or (partial.function == "sum" and previous.type == pa.int64()):
         counts = as_integers(previous) * (find_valid(previous) if previous.null_count else 1)
         np.add.at(counts, groups, weights if partial.function == "count" else weights * _read_words(values)[:, 0])
@@ -70,9 +73,10 @@ def can_fold_spread(variance: Partial, columns: Set[str], types: Mapping[str, st
 
 
 def fold_spread(variance: Partial, previous: Sequence[pa.Array], rows: pa.Table, groups: I64) -> list[pa.Array] | None:
-    """Like `fold_partial`, for the centre, deviations and squares of `MergeablePlanner`; None unless all are finite.
+    """Add rows to the partial results of a variance, and return the new centre, deviations and squares of each group.
 
-    ``previous`` has the count of each group, and then these three.
+    The deviations and squares sum up the distances from the centre, as in `MergeablePlanner`. ``previous`` has the count of each
+    group, followed by these three arrays. The result is None unless all its values are finite.
     """
     numbers = as_array(rows[variance.argument])
     is_counted = find_valid(numbers)

@@ -1,4 +1,7 @@
-"""Builds and reads quantile sketches in NumPy's loops. The results are exactly those of the SQL in `sketch_macros`."""
+"""Builds and reads quantile sketches in NumPy's loops. The results are exactly those of the SQL in `sketch_macros`.
+
+A sketch is a list of entries. Each entry has a slot, which stands for a narrow range of values, and a count of such values.
+"""
 
 import math
 from typing import NamedTuple, Self
@@ -46,7 +49,7 @@ def find_slots(values: F64) -> I64:
 
 
 def fold_sketches(previous: pa.Array, values: pa.Array, groups: I64) -> pa.Array:
-    """Return the sketch of each group after further doubles. ``groups`` has an index into ``previous`` for each of these."""
+    """Add doubles to the sketches of their groups, and return these. ``groups`` has an index into ``previous`` for each value."""
     if values.null_count:
         groups = groups[find_valid(values)]
         values = values.drop_null()
@@ -72,10 +75,10 @@ class QuantileSketches(NamedTuple):
     """A column of sketches.
 
     Attributes:
-        slots: those of all their entries.
-        running_counts: the values of all entries up to each of these.
-        earlier_counts: for each sketch, the values of all earlier ones.
-        counts: the values of each sketch; 0 for a null.
+        slots: the slots of all entries of all sketches.
+        running_counts: for each entry, the number of values in it and in all earlier entries.
+        earlier_counts: for each sketch, the number of values in all earlier sketches.
+        counts: the number of values in each sketch. It is 0 for a null.
     """
 
     slots: I64
@@ -85,7 +88,7 @@ class QuantileSketches(NamedTuple):
 
     @classmethod
     def read(cls, lists: pa.Array) -> Self | None:
-        """Return None if any list is not a usual quantile sketch. Only SQL knows what becomes of these."""
+        """Parse a column of sketches. Return None if any list is not a usual quantile sketch, which only SQL can handle."""
         items = lists.flatten()
         if items.null_count or not len(items):
             return None

@@ -1,4 +1,4 @@
-"""Runs `Leaders`: ranks new rows together with the stored first rows of their scopes, and forgets those that do not qualify."""
+"""Runs `Leaders`, a top N of events. It ranks new rows together with the stored top rows, and forgets all that do not qualify."""
 
 from collections.abc import Mapping
 
@@ -50,7 +50,8 @@ class AppendOnlyTopNRunner(SummaryRunner):
         select = {_NUMBER: _NUMBER, IDENTITY: node.select[IDENTITY], **self._ranks}
         self._query = f"SELECT {select_list(select, self._types)} {node.clauses}"
         self._deciding = [ID, *(column for column in values if column in columns_in(self._query))]
-        # Without ties, few scopes need not be counted first. But the portions of earlier plans follow from the counts.
+        # Without ties, the stored rows of a few scopes need not be counted first. But earlier plans must count them, because
+        # their portions follow from the counts.
         has_ties = not node.select[IDENTITY].startswith("row_number(")
         self._max_scope_rows = node.rank_limit if node.takes_shortcuts and not has_ties else np.inf
         # If the positions in a scope differ, these functions all number its rows.
@@ -120,7 +121,7 @@ class AppendOnlyTopNRunner(SummaryRunner):
         return take_rows(rows, is_fitting)
 
     def _rank(self, rows: pa.Table) -> pa.Table:
-        """Return the numbers of the rows that qualify, with their ranks."""
+        """Return the indexes of the rows that qualify, with their ranks."""
         if not self._access.head:
             return self._run_statement(rows, np.arange(len(rows)))
         contenders, groups, positions = self._find_contenders(rows)
@@ -144,7 +145,7 @@ class AppendOnlyTopNRunner(SummaryRunner):
         return self._workspace.run(self._query, [numbered], self._types)
 
     def _find_contenders(self, rows: pa.Table) -> tuple[I64, I64, I64]:
-        """Return the first rows of each group by position, and those that tie with them: their numbers, groups and positions."""
+        """Return the indexes, groups and positions of each group's first rows by position, including their ties."""
         scopes = numbers_of(rows, SCOPE)
         positions = positions_of(rows, self._access)
         index = group_equal_rows(rows.select(self._access.scope), scopes, np.zeros_like(scopes))

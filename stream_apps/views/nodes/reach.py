@@ -1,4 +1,4 @@
-"""Widens regions by a `Reach`.
+"""Widens regions by a `Reach`, which says how far before or after its own position an output row reads the input.
 
 If output rows read one row back, as ``lag`` does, and a scope has rows at 10, 20, 30 and 40, then a new row at 25 makes 25…30
 dirty: the reach is mirrored. Recomputing that region reads 20…30.
@@ -18,7 +18,7 @@ from fluvial.stream_apps.views.storage.store import Store
 
 FORWARD = 1
 BACKWARD = -1
-# From so many changes on, looking for consecutive ones is worth a further search.
+# From this many changes on, looking for consecutive ones is worth a further search.
 MANY_CHANGES = 1_000
 
 
@@ -45,7 +45,7 @@ def find_affected(store: Store, access: Access, changed: Regions) -> Regions:
 
 
 def find_needed(store: Store, access: Access, dirty: Regions) -> Regions:
-    """Return for each region of output rows that of the rows which they read."""
+    """Return, for each region of output rows, the region of the input rows that they read."""
     if access.head:
         return Regions(
             dirty.scopes, dirty.firsts, _move(store, dirty.scopes, dirty.firsts - 1, Reach(rows=access.head), FORWARD)
@@ -78,7 +78,7 @@ def _move(store: Store, scopes: I64, positions: I64, reach: Reach, direction: in
 def _find_neighbours(
     store: Store, scopes: I64, positions: I64, reach: Reach, direction: int, changes: int
 ) -> tuple[I64, Mask]:
-    """Return where a reach of rows or up to a gap ends, and whether so many stored changes were enough to tell."""
+    """Return where a reach by rows or by a gap ends, and whether reading ``changes`` stored changes was enough to tell."""
     limits = np.full(len(scopes), direction * LAST)
     beyond = Regions(scopes, positions + 1, limits) if direction == FORWARD else Regions(scopes, limits, positions - 1)
     beyond = store.shorten(beyond, changes, direction)

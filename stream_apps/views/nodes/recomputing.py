@@ -55,7 +55,8 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, Merg
 from fluvial.stream_apps.views.storage.workspace import MEMORY_HINT, ExpressionError, Workspace, select_list
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
+# In a backlog, each change earns credit for reading this many rows. Long scopes wait until there is enough credit, so that the
+# total work stays linear.
 READS_PER_CHANGE = 4
 
 
@@ -105,7 +106,7 @@ class RecomputeRunner(NodeRunner):
             for columns in (*(one.columns for one in node.inputs), stored_values)
         ]
         self._output = self.stores[-1]
-        # The stores of which a shorter region needs fewer rows.
+        # The stores from which a shorter region reads fewer rows, so that dividing a region helps.
         self._divisible = [
             store
             for store, access in zip(self.stores, node.accesses, strict=False)
@@ -191,12 +192,12 @@ class RecomputeRunner(NodeRunner):
 
     @property
     def _scope_bytes(self) -> int:
-        """The most that a refresh can read if it cannot divide it. Rows are copied while they are sorted."""
+        """The most bytes that a refresh may read for a region that it cannot divide. Rows are copied while they are sorted."""
         return (self._memory_mb << 20) // 8
 
     @property
     def _row_bytes(self) -> int:
-        """The size of a row of each input together, as in the result of a join."""
+        """The sum of the mean row sizes of all inputs, which is the size of a row in the result of a join."""
         return max(sum(store.row_bytes for store in self.stores[:-1]), 1)
 
     def _observe_keys(self, rows: pa.Table, access: Access) -> None:
@@ -242,7 +243,7 @@ class RecomputeRunner(NodeRunner):
     def _compute_portion(
         self, turn: I64, needed: list[Regions], costs: I64, max_rows: int, context: RefreshContext
     ) -> pa.Table:
-        """Compute the first dirty regions of ``turn``, or the start of a large one."""
+        """Compute the dirty regions whose indexes come first in ``turn``, or only the start of the first if it is too large."""
         is_large = costs[turn] > max_rows
         if is_large[0] and count_changes(self._divisible, self.dirty[turn[:1]])[0] > max_rows:
             chosen, rest = split_region(self._divisible, self._take_dirty(turn[:1]), max_rows)
@@ -321,7 +322,7 @@ class RecomputeRunner(NodeRunner):
             try:
                 rows = self._run_statement([*inputs, *self._read_other_inputs(regions)], limits, context)
                 result_bytes += measure_rows(rows) if pending else 0
-                # Rows at the edges were only read for their neighbours, and lack their own.
+                # Rows at the edges were only read as the neighbours of other rows. Their own neighbours are missing.
                 rows = take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION)))
                 results.append(self._add_logical_partitions(rows, inputs))
             except (ExpressionError, LimitExceededError) as error:
@@ -339,7 +340,7 @@ class RecomputeRunner(NodeRunner):
         return self._replace(concat_rows(old), results)
 
     def _read_other_inputs(self, _regions: Regions) -> list[pa.Table]:
-        """Return what the statement reads after the inputs of the node."""
+        """Return the tables that the statement reads in addition to the inputs of the node."""
         return []
 
     def _add_logical_partitions(self, rows: pa.Table, inputs: Sequence[pa.Table]) -> pa.Table:

@@ -1,7 +1,8 @@
 """Runs a `Reduce`: merges new rows with the stored partial results of their groups.
 
-Its statement defines these, and computes them for a few rows. For many rows, and for sketches, NumPy's loops are several times
-as fast. They add doubles in the statement's order. DuckDB then only builds the sort keys of the rows that can be picked.
+The node's statement defines the partial results, and computes them for a few rows. For many rows, and for sketches, NumPy's loops
+are several times as fast. They add doubles in the statement's order. DuckDB then only builds the sort keys of the rows that can
+be picked. A pick is an aggregate such as ``arg_max``, whose value comes from a single row of its group.
 """
 
 from collections.abc import Mapping
@@ -27,7 +28,7 @@ from fluvial.stream_apps.views.storage.portions import cut_portions
 from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS
 from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
 
-# From so many changes on, the loops are faster than the statement.
+# From this many changes on, the loops are faster than the statement.
 MIN_FOLDED_ROWS = 8_192
 
 
@@ -126,7 +127,7 @@ class ReduceRunner(SummaryRunner):
 
 
 def _find_candidates(pick: Pick, changes: pa.Table, groups: I64, group_count: int) -> I64:
-    """Return the changes that may be picked: those with the least position of their group."""
+    """Return the indexes of the changes that may be picked, because they have the least position of their group."""
     positions = positions_of(changes, pick.order)
     for column in pick.required:
         if changes[column].null_count:
@@ -139,7 +140,8 @@ def _find_candidates(pick: Pick, changes: pa.Table, groups: I64, group_count: in
 def _find_least(keys: pa.Array, groups: I64, previous_groups: int, group_count: int) -> I64:
     """Return the index of each group's least key, or `ABSENT`.
 
-    ``keys`` has one key or null for each previous group, and then those of further rows, which are in ``groups``.
+    ``keys`` has one key or null for each previous group, followed by the keys of further rows. ``groups`` has the group of each
+    further row.
     """
     least = np.full(group_count, ABSENT)
     least[groups] = previous_groups + np.arange(len(groups))

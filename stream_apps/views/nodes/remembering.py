@@ -1,4 +1,4 @@
-"""Runs a `Map` that calls Python functions. It stores their answers, and a removal repeats those of its addition.
+"""Runs a `Map` that calls Python functions. It stores their answers, and a removal repeats the answers of its addition.
 
 Nothing can make a user's function deterministic. If a removal called it again, another answer or an exception would leave a wrong
 amount in a total for ever.
@@ -58,14 +58,14 @@ class FunctionMapRunner(MapRunner):
         # The ids of events ascend, like times.
         self._store = Store(workspace, schema, is_by_time=not source.traits.is_changing)
         self.stores = [self._store]
-        # For each of the times: the answers of earlier rows have expired.
+        # For each time column, the time before which the stored answers have expired.
         self._cutoffs = np.full(len(self._times), -LAST)
 
     def _apply(self, changes: pa.Table, failures: list[Failure], limits: StatementLimits) -> pa.Table:
         is_removal = numbers_of(changes, SIGN) == REMOVED
         removed, expired = self._recall(take_rows(changes, is_removal), limits)
         added = self._call(take_rows(changes, ~is_removal), failures, limits)
-        # Only now, because exceeding a limit must leave the state as it was.
+        # The store is written last, because exceeding a limit must leave the state as it was.
         stored = concat_rows([rows.select(self._store.schema.names) for rows in (removed, added)])
         self._store.write(stored)
         return concat_rows([rows.select(self._output_columns) for rows in (removed, expired, added)])
@@ -78,7 +78,10 @@ class FunctionMapRunner(MapRunner):
         return with_columns(output, {SCOPE: np.zeros(len(output), np.int64)})
 
     def _recall(self, rows: pa.Table, limits: StatementLimits) -> tuple[pa.Table, pa.Table]:
-        """Return the output of earlier rows with their signs: the stored one, and a new one where that has expired."""
+        """Return the output of rows that were added before, with their signs.
+
+        The first table has the stored answers. The second has new answers for the rows whose stored answers have expired.
+        """
         has_expired = self._find_expired(rows)
         expired = self._call(take_rows(rows, has_expired), [], limits)
         rows = take_rows(rows, ~has_expired)

@@ -29,10 +29,10 @@ Rows = Iterator[pa.Table]
 
 
 class RunnerStatus(NamedTuple):
-    """What a node has left to do, or has left out. The defaults are those of an idle node."""
+    """What a node has left to do, or has left out. The defaults describe an idle node."""
 
     is_dirty: bool = False  # it needs a refresh even without changes
-    is_behind: bool = False  # waiting would not reduce that work
+    is_behind: bool = False  # it has work that waiting for more input would not reduce
     is_sorting: bool = False  # its input waits on disk for the end of a backlog
     is_splitting: bool = False  # its input waits because it was too large for one statement
     is_inheriting: bool = False  # it has yet to pass on rows of the frozen state with which it began
@@ -48,27 +48,28 @@ class RunnerTraits(NamedTuple):
 
     is_row_by_row: bool = False  # larger batches would save it no work
     is_aggregate: bool = False  # its output is usually much smaller than its input, and its time is predictable
-    needs_event_order: bool = False  # others sort their input themselves, or only their rounding depends on its order
+    needs_event_order: bool = False  # other runners sort their input, or only round differently in another order
     consolidates: bool = False  # it finds the net effect of its input itself
     tracks_oversized: bool = False  # it notices when an oversized row is removed, and counts these in its status
 
 
 @dataclass(frozen=True, slots=True)
 class RefreshContext:
-    """What the nodes share during one pass. See `RefreshRequest` for the first three fields."""
+    """What the nodes share during one pass of a refresh."""
 
-    is_backlog: bool
-    halves_subqueries: bool
-    table: StoredTable | None
+    is_backlog: bool  # whether nodes postpone the scopes that are expensive in relation to their changes
+    halves_subqueries: bool  # whether to halve the regions of a failing scalar subquery
+    table: StoredTable | None  # the table of the node's partition, for nodes that must read it again
     failures: list[Failure]  # nodes add the rows and groups that they leave out
     can_wait: Callable[[Node], bool]  # whether a node may get more input in this epoch, and no erasure waits for it
-    read_input: Callable[[Node], Rows | None]  # all rows of a node's only input; None while changes are on their way
+    read_input: Callable[[Node], Rows | None]  # all rows of a node's only input, or None while changes are pending
 
 
 class NodeRunner:
     """Runs one node of a plan in one partition. Its output and its state must follow from the calls alone.
 
-    Checkpoints cover its ``stores`` and ``queues``, and erasures and expiry its stores. The stores of its inputs come first.
+    Checkpoints include its ``stores`` and ``queues``. Erasures and expiry apply to its stores. The stores of its inputs come
+    first.
     """
 
     traits = RunnerTraits()
@@ -108,11 +109,11 @@ class NodeRunner:
 
     @property
     def logical_partition_columns(self) -> tuple[str, ...]:
-        """`LOGICAL_PARTITION`, if its output has that column."""
+        """The column `LOGICAL_PARTITION` if its output has it, and otherwise nothing."""
         return self._logical_partitions.columns
 
     def list_stores(self) -> Sequence[Store]:
-        """Return its stores, with those that wrappers add. Safe to call during a refresh."""
+        """Return its stores, including the stores that wrappers add. It is safe to call during a refresh."""
         return self.stores
 
     def unwrap(self) -> "NodeRunner":
@@ -129,7 +130,10 @@ class NodeRunner:
         """Forget any keys that it has noted outside of its stores, because an erasure is under way."""
 
     def remove_groups(self, select: Callable[[pa.Table], Mask]) -> pa.Table:
-        """Drop whole groups from all stores, of which the last has the output, and return its removals. It must not be dirty."""
+        """Drop the selected groups from all stores, and return the removals of their output rows, which the last store has.
+
+        The runner must not be dirty.
+        """
         removed = []
         for store in self.stores:
             store.purge()
@@ -148,7 +152,7 @@ class NodeRunner:
             self.apply_cutoffs(cutoffs)
 
     def apply_cutoffs(self, cutoffs: NodeCutoffs) -> None:
-        """Do the work of `expire`. A frozen state has cutoffs of its own."""
+        """Drop the stored rows before the cutoffs. `expire` calls it, and so does a frozen state, which has its own cutoffs."""
         expire_rows(self._node, self.stores, cutoffs)
 
     def state(self) -> State:

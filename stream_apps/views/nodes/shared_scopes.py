@@ -1,8 +1,8 @@
 """Notices when two keys have the same hash, and so share a scope.
 
-Statements compare the keys themselves. But "one row before" or "the first three rows" of such a scope may be those of the other
-key, so it is always computed as a whole. As long as the changes of a scope and all rows read for them have one key, no row of
-another key has been counted.
+Statements compare the keys themselves. But "one row before" or "the first three rows" of such a scope may belong to the other
+key, so a shared scope is always computed as a whole. As long as the changes of a scope and all rows read for them have one key,
+no row of another key has been counted.
 """
 
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ class SharedScopes:
 
     Attributes:
         keys: int64[keys, 2], with the scope and a second hash of each.
-        scopes: those with several keys, ascending.
+        scopes: the scopes with several keys, ascending.
     """
 
     keys: I64
@@ -46,7 +46,7 @@ class SharedScopes:
         return Regions.of_scopes(self.scopes[~is_among(self.scopes, known)])
 
     def widen(self, regions: Regions) -> Regions:
-        """Return regions in which those of shared scopes cover all positions."""
+        """Return the regions, with each region of a shared scope widened to all positions."""
         if not len(self.scopes):
             return regions
         is_shared = is_among(regions.scopes, self.scopes)

@@ -39,8 +39,8 @@ class SketchCalls:
     """The calls of a node that read a column of sketches.
 
     Attributes:
-        node: the same node without them. It reads the result of `add_results`.
-        types: those of its columns.
+        node: the same node without these calls. It reads the result of `add_results`.
+        types: the SQL types of its columns, including the columns that stand for the calls.
     """
 
     def __init__(self, node: Map, types: Mapping[str, str]) -> None:

@@ -1,7 +1,8 @@
 """Nodes whose next output follows from their previous output and the changes, so that they store no input.
 
 A maximum or a top N cannot take a row back. The planner therefore only uses them for rows that only an erasure or DELETE removes,
-and that can be read again from an earlier store in the same partition. A removal makes its scope stale until then.
+and that can be read again from an earlier store in the same partition. A removal makes its scope stale, until the scope has been
+computed again from that store.
 """
 
 from abc import abstractmethod
@@ -37,7 +38,7 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 class SummaryRunner(NodeRunner):
     """Combines changes with its stored output. Subclasses open that store, and say how."""
 
-    # The columns of which one differs if an output row has changed.
+    # The columns that are compared to tell whether an output row has changed.
     _compared: list[str]
     _can_subtract = False
 
@@ -55,7 +56,7 @@ class SummaryRunner(NodeRunner):
 
     @abstractmethod
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
-        """Return what becomes of some output rows through changes with sort keys."""
+        """Return the new output rows, given the previous ones and changes that have their scopes and positions."""
 
     def _limit_scopes(self, rows: pa.Table, failures: list[Failure]) -> pa.Table:
         """Return the output rows that fit into the memory, and report the others."""
@@ -109,7 +110,7 @@ class SummaryRunner(NodeRunner):
         return self._replace(old, new)
 
     def _select_stale(self, portions: Rows) -> Rows:
-        """Yield the rows of stale scopes. Where these are cut differs between workers, and must not change the output."""
+        """Yield the rows of stale scopes. The ends of the portions differ between workers, and must not change the output."""
         for rows in map(self._with_scopes, portions):
             if (is_stale := is_among(numbers_of(rows, SCOPE), self._stale_scopes)).any():
                 yield take_rows(rows, is_stale)

@@ -1,7 +1,7 @@
 """Filters rows by a comparison with bounds that move: the clock, or a global value.
 
 Only the rows between the old and the new value of a bound can enter or leave. A *sweep* visits these rows, a portion at each
-refresh. Changes must wait meanwhile, because their rows may lie on either side of it.
+refresh. Changes must wait meanwhile, because their rows may lie before or after the point that the sweep has reached.
 """
 
 from collections.abc import Mapping, Sequence
@@ -51,7 +51,7 @@ class Sweeper:
     """Keeps the input of a filter in ``store``, in the order of the compared value, and finds the changes of its output.
 
     Attributes:
-        progress: that of an unfinished sweep. The runner puts it into its checkpoints.
+        progress: how far an unfinished sweep has come. The runner puts it into its checkpoints.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class Sweeper:
         return self.progress != SweepProgress()
 
     def apply(self, changes: pa.Table, bounds: BoundValues) -> pa.Table:
-        """Store consolidated changes of the input, and return those of the output."""
+        """Store consolidated changes of the input, and return the changes of the output."""
         self._store.write(add_keys(changes, self._node.accesses[0]))
         return self._compute_output(changes, bounds)
 
@@ -138,7 +138,7 @@ def add_keys(changes: pa.Table, access: Access) -> pa.Table:
 
 
 def find_crossed(bounds: pa.Table) -> tuple[Regions, I64]:
-    """Return the positions that a bound crosses from one row to the next, and the number of the earlier row for each region."""
+    """Return the regions that the bounds cross from each row to the next, and for each region the index of the earlier row."""
     crossed = []
     for name in bounds.schema.names:
         positions = positions_of(bounds, Access(position=name)).tolist()

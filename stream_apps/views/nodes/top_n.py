@@ -1,8 +1,9 @@
-"""Runs a `TopN`: like any `Recompute`, but from a shortlist where the first rows of a scope are expensive to find.
+"""Runs a `TopN` by recomputing its changed scopes. It keeps a shortlist for each scope whose first rows are expensive to find.
 
-Positions follow only the first column of the order, and only a number or time. So finding the first rows reads all that tie in
-it, and the stored removals before them. A shortlist is a copy of the first rows in the complete order, with some to spare.
-A new row joins it if it precedes its last row. The scope is only read again when the spare rows have left.
+Positions follow only the first column of the order, and only if that is a number or a time. So finding the first rows reads all
+rows that tie in this column, and the stored removals before them. A shortlist is a copy of the first rows in the complete order,
+with some rows to spare. A new row joins the shortlist if it precedes the last listed row. The scope is only read again when the
+spare rows have been removed.
 """
 
 from collections.abc import Mapping, Sequence
@@ -39,9 +40,9 @@ from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# A shortlist has up to twice the N rows, and so many more.
+# A shortlist has at most twice the N rows, plus this many.
 SPARE_ROWS = 500
-# A scope gets one if finding its first rows reads so many times that length.
+# A scope gets a shortlist if finding its first rows reads more than this multiple of a shortlist's maximum length.
 MIN_SAVING = 4
 # The position of shortlists in the store of the input, beyond all others. So they expire and are erased with their rows.
 _SHORTLIST = LAST + 1
@@ -50,7 +51,10 @@ _RANK = "__rank"
 
 
 class TopNRunner(RecomputeRunner):
-    """Maintains a top N of changing rows. A shortlist has all rows of its scope up to its last, which ranks after the top N."""
+    """Maintains a top N of changing rows.
+
+    A shortlist has all rows of its scope up to the last listed row, which ranks after the top N.
+    """
 
     def __init__(
         self, node: TopN, types: Mapping[str, str], workspace: Workspace, logical_partitions: NodeLogicalPartitions
@@ -99,7 +103,8 @@ class TopNRunner(RecomputeRunner):
         is_expensive &= ~is_among(self.dirty.scopes, np.concatenate([self._listed_scopes, self._shared.scopes]))
         if not is_expensive.any():
             return needed, costs
-        # Beyond a portion, scopes get theirs with a later change, unless they are too large to do without.
+        # Only a portion of rows is read now. Further scopes get a shortlist with a later change, unless they are too large to do
+        # without one.
         portion_rows = count_portion_rows(self._input.row_bytes)
         is_due = (np.cumsum(costs * is_expensive) <= portion_rows) | (costs > portion_rows)
         regions = self.dirty[is_expensive & is_due]
@@ -128,10 +133,10 @@ class TopNRunner(RecomputeRunner):
         rows = self._rank(pa.concat_tables([take_rows(changes, is_added & is_near), old]))
         is_old = numbers_of(rows, POSITION) == _SHORTLIST
         scope_numbers = scopes.searchsorted(numbers_of(rows, SCOPE))
-        # Unlisted rows may precede any row after the former end.
-        former_ends = np.zeros(len(scopes), np.int64)
-        np.maximum.at(former_ends, scope_numbers[is_old], 1 + np.flatnonzero(is_old))
-        is_inside = np.arange(len(rows)) < former_ends[scope_numbers]
+        # Unlisted rows may precede any row after the old end of the shortlist.
+        old_ends = np.zeros(len(scopes), np.int64)
+        np.maximum.at(old_ends, scope_numbers[is_old], 1 + np.flatnonzero(is_old))
+        is_inside = np.arange(len(rows)) < old_ends[scope_numbers]
         removals = PairIndex(numbers_of(changes, SCOPE)[~is_added], numbers_of(changes, ID)[~is_added])
         is_removed = is_old & (removals.find(numbers_of(rows, SCOPE), numbers_of(rows, ID)) != ABSENT)
         self._listed_scopes = np.setdiff1d(self._listed_scopes, scopes)
@@ -165,7 +170,10 @@ class TopNRunner(RecomputeRunner):
         return take_rows(with_columns(rows, {_RANK: ranks}), order[:max_rows])
 
     def apply_cutoffs(self, cutoffs: NodeCutoffs) -> None:
-        """Without a time bucket, keep the first of the expired rows. Nothing removes these, so no other can move up."""
+        """Drop expired rows. If the scope has no time bucket, keep the top N of the expired rows.
+
+        Nothing removes an expired row, so no other expired row can ever move up into the top N.
+        """
         [cutoff] = cutoffs.inputs
         if cutoff is None or cutoff.column not in self._node.event_times or cutoff.column in self._access.scope:
             super().apply_cutoffs(cutoffs)

@@ -3,8 +3,8 @@
     reading        fetches all partitions of the origin
     whole_batches  finds the record batches that one task can get as they are
     merging        orders the records by broker time
-    keys           chooses the task of each
-    packing        puts them into *packs*, whose bytes are in `fluvial.base.formats.packs`
+    keys           chooses the task of each record
+    packing        puts the records into *packs*, whose bytes are in `fluvial.base.formats.packs`
     mark_queue     holds back marks until the records before them are routed
     router         repeats these steps, and `positions` stores how far it has come
     extension      runs the routers of a worker

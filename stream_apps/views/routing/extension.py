@@ -41,7 +41,7 @@ RETRY_SECONDS = 1.0
 WARNING_SECONDS = 30.0
 # Even an idle router finishes a round every few seconds.
 STALLED_SECONDS = 60.0
-# An unchanged position is committed again: a zombie may have set it back, and Kafka expires old commits.
+# An unchanged position is committed again: a router that has lost its task may have set it back, and Kafka expires old commits.
 RECOMMIT_SECONDS = 5.0
 
 
@@ -70,7 +70,7 @@ class Routers(WorkerExtension):
         self._publishers = worker.publishers
         self._settings = settings
         self._registry = registry
-        # A choice is used up when its gap is skipped, and the worker's consumer has its own.
+        # An accepted gap is used up when it is skipped, and the worker's consumer needs its own copy of the accepted gaps.
         self._accepted_gaps = copy.deepcopy(gaps) or AcceptedGaps()
         self._running: dict[PartitionState, _Running] = {}
         self._deliveries: set[asyncio.Task[None]] = set()
@@ -119,7 +119,7 @@ class Routers(WorkerExtension):
     def list_positions(self) -> dict[TP, int]:
         """Return the positions of its routers, by their groups and the partitions.
 
-        One that is starting counts as behind: its commits may be of another generation, or before deleted records.
+        A router that is starting counts as behind: its commits may be of another generation, or before deleted records.
         """
         return {
             TP(router_group(self._settings, running.router.route.table), partition): offset

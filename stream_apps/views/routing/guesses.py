@@ -18,7 +18,10 @@ MISROUTED = "Misrouted"
 def refuse_misrouted(
     table: SqlTable, decoder: Decoder, packed: PackedRecords, events: EventColumns, pack_offsets: I64
 ) -> EventColumns:
-    """Return the events of a task with an error for those in some packs that belong to another. They would split their keys."""
+    """Return the events of a task, with an error for each event in the given packs that belongs to another task.
+
+    Such an event would split its key between two tasks.
+    """
     records = packed.records
     is_guessed = np.isin(records.offset >> SLOT_BITS, pack_offsets) & ~find_truncations(records.key)
     rows = np.flatnonzero(is_guessed & events.ok)

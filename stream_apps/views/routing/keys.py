@@ -1,4 +1,4 @@
-"""Chooses the task of a record or a stored row: the partition that our producers would choose among as many.
+"""Chooses the task of a record or a stored row: the partition that our producers would choose in a topic with one for each task.
 
 Two routers that disagreed about a record would lose or double it, and one of them may have an older declaration. So only the
 columns of the record key are decoded, without any constraint. The key that the producer has set only counts if that fails.
@@ -32,7 +32,7 @@ class TaskChooser:
     """Divides the keys of one table, whose records have an Avro schema, among some tasks.
 
     Attributes:
-        has_guessed: is set at a record whose schema is unknown, but may become known.
+        has_guessed: is set when it meets a record whose schema is unknown, but may become known.
     """
 
     def __init__(self, table: SqlTable, schema: Mapping[str, Any], tasks: int) -> None:
@@ -89,7 +89,7 @@ class TaskChooser:
 
 
 def _as_decoded(values: pa.Array, column: SqlColumn) -> Column:
-    """Reverse `events_to_arrow` for single values."""
+    """Convert stored values back to the form in which records are decoded, which reverses `events_to_arrow` for one column."""
     sql_type = parse_sql_type(column.type)
     if sql_type.is_decimal:
         unscaled = (None if one is None else int(Fraction(one) * 10**sql_type.scale) for one in values.to_pylist())

@@ -1,7 +1,7 @@
 """Decides when a router forwards a mark: after all records that were acknowledged before it. Nothing here performs I/O.
 
-Any ends that were read after the mark was written cover these records. The earliest such ends count: a router that lags would
-otherwise put its whole backlog before the mark, and the tasks could no longer cut that epoch out of their records.
+Any end offsets that were read after the mark was written cover these records. The earliest such end offsets count: a router that
+lags would otherwise put its whole backlog before the mark, and the tasks could no longer cut that epoch out of their records.
 """
 
 from collections import deque
@@ -29,7 +29,7 @@ class MarkQueue:
     def __init__(self) -> None:
         self._marks = deque[ForwardedMark]()
         self._ends = deque[_Ends](maxlen=MAX_REMEMBERED_ENDS)
-        # The first partition is known to have all records before it.
+        # All records of the first partition before this offset are known to have been written.
         self._written_offset = 0
 
     def __bool__(self) -> bool:
@@ -47,8 +47,8 @@ class MarkQueue:
             self._written_offset = max(self._written_offset, mark.offset + 1)
 
     def note_ends(self, end_offsets: Sequence[int]) -> None:
-        """Take ends that were read after all earlier calls."""
-        # They are not read at one moment, so they don't cover the marks that they show for the first time.
+        """Note the end offsets of all partitions. They must have been read after all earlier calls."""
+        # The partitions are not read at one moment, so the end offsets don't cover the marks that they show for the first time.
         if not self._ends or self._ends[-1].mark_offset < self._written_offset:
             self._ends.append(_Ends(self._written_offset, end_offsets))
         self._written_offset = max(self._written_offset, end_offsets[0])

@@ -21,10 +21,10 @@ from fluvial.base.formats.columnar.records import I64, RecordColumns, Spans
 from fluvial.base.transport.messages import columns_of
 from fluvial.base.transport.truncations import find_truncations
 
-# About so many records leave at once.
+# About this many records leave the merge at once.
 ROUND_RECORDS = 100_000
 BUFFER_BYTES = 8 << 20
-# In ``batch_tasks``, for a record that is no stand-in.
+# In ``batch_tasks``, marks an ordinary record, as opposed to a stand-in for a whole record batch.
 SINGLE_RECORD = -1
 
 
@@ -33,7 +33,8 @@ class Merged:
     """Records of several partitions in their common order, and the offsets before which all records have now left.
 
     Attributes:
-        batch_tasks: the task of each stand-in among the records; see `whole_batches`.
+        batch_tasks: for each record, the task of the whole record batch for which it stands in (`whole_batches`), or
+            `SINGLE_RECORD`.
     """
 
     records: RecordColumns
@@ -44,7 +45,7 @@ class Merged:
 
 @dataclass(slots=True)
 class _Piece:
-    """The rows ``begin`` to ``end`` of a batch. ``times`` ascend. They and ``batch_tasks`` are for the whole batch."""
+    """The rows ``begin`` to ``end`` of a batch. ``times`` ascend. Both ``times`` and ``batch_tasks`` cover the whole batch."""
 
     records: RecordColumns
     batch_tasks: I64
@@ -146,7 +147,7 @@ class RecordMerge:
         self._queues[partition].transaction_ms = first_ms
 
     def count_backlog(self) -> int:
-        """Return `count_unfetched`, plus the records that it holds although they need no newer ends.
+        """Return the number of unfetched offsets, plus the held records that were fetched before the end offsets were last read.
 
         What waits for a transaction is no backlog: tasks would put off their work for records that do not come.
         """
@@ -156,7 +157,7 @@ class RecordMerge:
         return self.count_unfetched() + sum(piece.offset_count for piece in pieces if piece.is_confirmed)
 
     def count_unfetched(self) -> int:
-        """Return how many offsets it lacks before the ends."""
+        """Return how many offsets before the known end offsets have not been fetched yet."""
         return sum(max(queue.end_offset - queue.fetched_offset, 0) for queue in self._queues)
 
     def list_needed_partitions(self) -> list[int]:
@@ -172,7 +173,7 @@ class RecordMerge:
         ]
 
     def set_ends(self, end_offsets: Sequence[int]) -> None:
-        """Take ends that were read after all batches so far. There may be new partitions."""
+        """Note the end offsets, which must have been read after all batches so far. They may include new partitions."""
         self._add_partitions(len(end_offsets))
         for queue, end_offset in zip(self._queues, end_offsets, strict=False):
             queue.end_offset = end_offset
@@ -180,14 +181,15 @@ class RecordMerge:
                 piece.is_confirmed = True
 
     def add(self, records: RecordColumns, batch_tasks: I64 | None = None) -> None:
-        """Take the next batch of a partition. With stand-ins, it needs its `Merged.batch_tasks`."""
+        """Take the next batch of a partition. If it has stand-ins for whole record batches, ``batch_tasks`` has their tasks."""
         self._add_partitions(records.partition + 1)
         queue = self._queues[records.partition]
         begin = int(records.offset.searchsorted(queue.fetched_offset))
         if records.next_offset > queue.fetched_offset:
             queue.fetched_offset = records.next_offset
             queue.transaction_ms = None
-        # No record has arrived after its successor. One that says so would hold back its partition.
+        # No record can have arrived after its successor. A timestamp that says so would hold back its partition, so it is
+        # lowered.
         times = np.minimum.accumulate(records.timestamp[::-1])[::-1]
         if batch_tasks is None:
             batch_tasks = np.broadcast_to(SINGLE_RECORD, len(records))

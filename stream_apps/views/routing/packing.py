@@ -1,4 +1,7 @@
-"""Turns the records of a table's topic into packs for its tasks. It needs no Kafka."""
+"""Turns the records of a table's topic into packs for its tasks. It needs no Kafka.
+
+A pack is a record of a task topic that holds many unchanged records of the table.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
@@ -22,11 +25,11 @@ from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD, Merged, RecordMerge
 from fluvial.stream_apps.views.routing.whole_batches import replace_whole_batches
 
-# Only a pack with a single record has more contents.
+# The size limit for the contents of a pack. Only a pack with a single record may exceed it.
 CONTENT_BYTES = 512 << 10
 # What a pack and Kafka add to a single record, apart from the offsets.
 _OVERHEAD_BYTES = 1_024
-# For each partition.
+# What a pack's offsets add for each partition of the table's topic.
 _OFFSET_BYTES = 16
 
 
@@ -34,10 +37,10 @@ class Packer:
     """Makes the consecutive packs of all tasks of a table, from some offsets of its topic on.
 
     Attributes:
-        next_offsets: all tasks have got packs up to these.
-        schema_id: that of packs in the registry. Only other programs need it.
-        origin_id: see `PACK_SCHEMA`.
-        max_pack_bytes: a record that would need more becomes a dead letter.
+        next_offsets: by partition, the offsets up to which all tasks have got packs.
+        schema_id: the registry's id of the schema of packs. Only other programs need it.
+        origin_id: Kafka's id of the table's topic, which each pack names.
+        max_pack_bytes: the size limit of a pack. A record that would need more becomes a dead letter.
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class Packer:
         self.max_pack_bytes = MAX_PACK_BYTES
 
     def pack(self, batches: Iterable[RecordColumns]) -> list[ProducerRecord]:
-        """Like `pack_merged`, for the next batches of any partitions."""
+        """Merge the next batches of any partitions by broker time, and return at least one pack for each task."""
         merge = RecordMerge(self._table.topic, self.next_offsets.tolist())
         for records in batches:
             merge.add(records)
@@ -70,7 +73,11 @@ class Packer:
         return packs
 
     def parse(self, batch: FetchedBatch) -> tuple[RecordColumns, I64 | None]:
-        """Return what `replace_whole_batches` does for a fetch, and raise like it."""
+        """Return the records of a fetch, with stand-ins for the record batches that can be forwarded whole, and their tasks.
+
+        Raises:
+            RegistryUnavailableError: a writer's schema is not known yet.
+        """
         if batch.select_encoded is None:
             return batch.columns(), None
         # The other half leaves room for the offsets of partitions that are added before it is packed.
@@ -113,7 +120,7 @@ class Packer:
         return packs
 
     def _count_free_bytes(self, partitions: int) -> int:
-        """Return the most contents of a pack."""
+        """Return how many bytes of contents fit into a pack."""
         return self.max_pack_bytes - _OVERHEAD_BYTES - _OFFSET_BYTES * partitions
 
     def _sort_by_task(self, merged: Merged) -> tuple[I64, I64]:
@@ -139,7 +146,7 @@ class Packer:
 
 
 def _count_records(records: RecordColumns, is_batch: Mask) -> tuple[I64, I64]:
-    """Return how many records of the origin precede each row and the end, and the offset after those of each row."""
+    """Return how many records of the origin precede each row, then their total, and the offset after each row's records."""
     counts = np.ones(len(records), np.int64)
     end_offsets = records.offset + 1
     if is_batch.any():
@@ -150,7 +157,7 @@ def _count_records(records: RecordColumns, is_batch: Mask) -> tuple[I64, I64]:
 
 
 def _cut_packs(byte_bounds: I64, record_bounds: I64, begin: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yield at least one range of rows."""
+    """Divide the rows from ``begin`` to ``end`` into ranges that each fit into a pack. There is at least one range."""
     while True:
         limits = ((byte_bounds, CONTENT_BYTES), (record_bounds, MAX_PACK_RECORDS))
         fitting_end = min(int(bounds.searchsorted(bounds[begin] + limit, side="right")) - 1 for bounds, limit in limits)

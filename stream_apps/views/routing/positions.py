@@ -25,7 +25,7 @@ def router_group(settings: Settings, table: SqlTable) -> str:
 
 
 def set_router_start(settings: Settings, table: SqlTable, offsets: Sequence[int], generation: int = 0) -> None:
-    """Let the routers of a `TableHistory.router_generation` begin at some offsets, by partition."""
+    """Make the routers of one generation begin at the given offsets, which are listed by partition."""
     with closing(CommittedOffsets(settings.kafka, router_group(settings, table))) as group:
         group.write(table.topic, offsets, generation)
 
@@ -39,7 +39,7 @@ def count_unrouted(
 ) -> int:
     """Return how many offsets before some ends of a table's topic, by partition, are not yet in its task topic.
 
-    During a rebuild of the table, only the commits of some ``generations`` count: its tasks ignore the packs of former routers.
+    During a rebuild of the table, only the commits of some ``generations`` count: its tasks ignore the packs of replaced routers.
     """
     if not table.division.is_routed:
         return 0
@@ -49,12 +49,12 @@ def count_unrouted(
 
 
 def has_routed(progress: GroupProgress, settings: Settings, table: SqlTable, ends: Mapping[int, int]) -> bool:
-    """Return whether `count_unrouted` is 0."""
+    """Return whether all records before some ends of a table's topic, by partition, are in its task topic."""
     return not count_unrouted(progress, settings, table, ends)
 
 
 def read_stored_offsets(settings: Settings, table: SqlTable, generation: int) -> list[int]:
-    """Like `find_stored_offsets`, in the newest checkpoints."""
+    """Return the origin offsets that the newest checkpoints of all tasks have passed, or an empty list if a task has none."""
     return find_stored_offsets(read_newest_manifests(settings), table, generation)
 
 

@@ -19,16 +19,16 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.routing.merging import Merged, RecordMerge
 from fluvial.stream_apps.views.scheduling.open_transactions import OpenTransactions
 
-# Of all partitions together, before decompression.
+# The size of one fetch over all partitions together, before decompression.
 FETCH_BYTES = 4 << 20
 MIN_PARTITION_BYTES = 32 << 10
-# Parsing fewer takes less time than handing them to a thread.
+# Parsing a fetch of up to this size takes less time than handing it to a thread.
 SMALL_FETCH_BYTES = 64 << 10
 FETCH_WAIT_MS = 500
 
 
 class MergeReader:
-    """Fills a merge from Kafka, while its ``log`` is open. Methods raise like `LogReader`.
+    """Fills a `RecordMerge` from Kafka, while its ``log`` is open. Its methods raise the errors of `LogReader`.
 
     Attributes:
         parse: returns the arguments of `RecordMerge.add` for a large fetch, in another thread. ``prepare`` then gets the records.
@@ -117,7 +117,7 @@ async def read_merged(
     """Yield the records between two offsets of each partition in the order of a router, in at least one part.
 
     Raises:
-        TransportError: Kafka does not answer, or has deleted some.
+        TransportError: Kafka does not answer, or has deleted some of these records.
     """
     reader = MergeReader(kafka, topic, first_offsets, lambda batch: before_offset(batch, end_offsets[batch.partition]))
     merge = reader.merge

@@ -35,7 +35,7 @@ from fluvial.stream_apps.worker.tasks.topic_guard import require_same_shape
 
 log = logging.getLogger(__name__)
 
-# Under traffic, records collect for so long, because each round costs every task a batch.
+# Under traffic, records collect for this long, because each round costs every task a batch.
 ROUND_SECONDS = 0.1
 # A worker without spare time has about one epoch per second. Its tasks need no records while they compute that.
 BUSY_REST_SECONDS = 0.7
@@ -50,7 +50,7 @@ REQUEST_SECONDS = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """What a router works with. ``schema`` is that of the table, and ``history`` that of one task before the router's start."""
+    """What a router works with. ``schema`` is the table's Avro schema, and ``history`` is from one task at the router's start."""
 
     settings: Settings
     registry: Registry
@@ -64,13 +64,13 @@ class Router:
     """Copies a table's records to its tasks. ``publish`` must keep their order, and return when Kafka has acknowledged them.
 
     Attributes:
-        position: see `positions`. Empty until it is known.
+        position: by partition, the offsets up to which Kafka has acknowledged packs for all tasks. It is empty until it is known.
         has_advanced: is set with each new position.
         is_urgent: set it to end the pause between two rounds.
         has_spare_time: tells whether its process has CPU time to spare.
         unrouted: how many offsets it was behind in its last round.
-        open_transactions: the first offsets of those that it had reached then.
-        round_ended_at: when that has ended, or it was created, in epoch seconds.
+        open_transactions: the first offsets of the open transactions that it had reached in its last round.
+        round_ended_at: when its last round ended, or else when it was created, in epoch seconds.
     """
 
     def __init__(self, route: Route, publish: Callable[[list[ProducerRecord]], Awaitable[None]]) -> None:
@@ -128,7 +128,7 @@ class Router:
             await self._rest(BUSY_REST_SECONDS if ends_with_mark else ROUND_SECONDS)
 
     async def _fetch_first_records(self, reader: MergeReader) -> bool:
-        """Return whether there is anything to route. If it holds nothing, a fetch shows that without a look at the ends."""
+        """Return whether there is anything to route. An idle router waits in a fetch, which saves reading the end offsets."""
         partitions = range(len(reader.merge.fetched_offsets))
         if self._is_idle(reader.merge) and await reader.fetch(partitions, IDLE_SECONDS):
             return True
@@ -136,7 +136,7 @@ class Router:
         return not self._is_idle(reader.merge)
 
     def _is_idle(self, merge: RecordMerge) -> bool:
-        # Marks behind a transaction need the ends of their time, so it must keep reading these.
+        # Marks behind a transaction need the end offsets from their own time, so a waiting router must keep reading end offsets.
         is_waiting = self._marks or merge.open_transactions
         return not is_waiting and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
 
@@ -209,7 +209,7 @@ class Router:
     # --- the start
 
     def _find_start(self) -> tuple[I64, I64]:
-        """Return the offsets from which the tasks may need records, and those from which Kafka has them."""
+        """Return the offsets from which the tasks may need records, and the offsets from which Kafka still has them."""
         route = self.route
         generation = route.history.router_generation
         self._packer.schema_id = route.registry.schema_id(f"{route.table.task_topic}-value", PACK_SCHEMA)

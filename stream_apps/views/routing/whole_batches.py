@@ -1,9 +1,10 @@
 """Finds the record batches of a fetch that a router can forward as they are. It needs no Kafka.
 
-If the number of tasks divides that of the partitions, producers have already sorted their records by task. Such a batch needs
+If the number of tasks divides the number of partitions, producers have already sorted their records by task. Such a batch needs
 no copy of each record, and no second compression. Its keys are still checked, because a producer may use any partition.
 
-In the merge, one stand-in takes the place of its records. It has the offset and time of the first, and the batch as its value.
+In the merge, one stand-in record takes the place of the batch's records. It has the offset and time of the first record, and the
+whole batch as its value.
 """
 
 from dataclasses import replace
@@ -21,9 +22,9 @@ from fluvial.base.transport.truncations import find_truncations
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD
 
-# Opening a batch costs a task more than the copies of fewer records.
+# For a batch with fewer records, copying them costs less than the task would spend on opening the batch.
 MIN_BATCH_RECORDS = 32
-# If the record keys of so many records lead to several tasks, decoding the fetch would most likely be in vain.
+# If the keys of this many first records lead to several tasks, decoding the fetch would most likely be in vain.
 SAMPLED_RECORDS = 16
 
 

@@ -1,4 +1,4 @@
-"""Drops expired rows from runs that are not sorted by time, without rewriting these at each step of the horizon.
+"""Drops expired rows from runs that are not sorted by time, without rewriting whole runs each time the horizon advances.
 
 If keys are hashes, every page of a run has some of its oldest rows. So a step that must rewrite two neighbouring pages divides
 their rows by time instead of by key. The run then has two layers, and the next steps leave the newer one alone:
@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.runs import Page
 from fluvial.stream_apps.views.storage.sections import Run
 
-# A lookup searches a page of each layer. A run with so many gets no further ones.
+# A lookup searches one page of each layer, so a run with this many layers gets no further ones.
 MAX_LAYERS = 8
 # A page that loses a greater share of its rows at one step will soon be gone anyway.
 MAX_EXPIRED_SHARE = 1 / 8
@@ -33,6 +33,7 @@ _LEAST_TIME = -(1 << 63)
 
 # Returns the pages for some sorted rows.
 Cut = Callable[[pa.Table], list[Page]]
+# Returns a mask of the rows to drop.
 Select = Callable[[pa.Table], Mask]
 
 
@@ -41,9 +42,9 @@ class Expiry:
     """The rows that a step of the horizon drops.
 
     Attributes:
-        column: has their times. The ids of events serve too, because they mostly ascend with time.
-        bounds: ascending ranges of expired times, as first, end, first and so on.
-        select: returns which rows go, if some in these ranges stay.
+        column: the column with the time of each row. The ids of events can serve as times, because they mostly ascend with time.
+        bounds: the ascending ranges of expired times. The first time of each range is followed by its exclusive end.
+        select: returns a mask of the rows to drop. It is only needed if some rows within the ranges must stay.
     """
 
     column: str
@@ -52,12 +53,12 @@ class Expiry:
 
     @classmethod
     def before(cls, column: str, time: int, select: Select | None = None) -> "Expiry":
-        """Return the expiry of all earlier times."""
+        """Return an expiry that drops the rows before a time."""
         return cls(column, np.array([_LEAST_TIME, max(time, _LEAST_TIME)], np.int64), select)
 
     @property
     def end_position(self) -> float:
-        """No row expires from this position on."""
+        """The position from which no row expires. It is infinite unless the rows expire by their positions."""
         return int(self.bounds[-1]) if self.column == POSITION else inf
 
     def read_times(self, rows: pa.Table) -> I64:
@@ -67,7 +68,7 @@ class Expiry:
         return positions_of(rows, Access(position=self.column))
 
     def find_expired(self, rows: pa.Table, times: I64) -> Mask:
-        """Return which rows go."""
+        """Return a mask of the expired rows."""
         return self.select(rows) if self.select else self.bounds.searchsorted(times, "right") % 2 == 1
 
     def note_times(self, page: Page, times: I64) -> None:
@@ -75,7 +76,7 @@ class Expiry:
         page.known_times[self.column] = (int(times.min()), int(times.max()))
 
     def decide_unread(self, page: Page) -> list[Page] | None:
-        """Return what remains of a page, if that is known to be all or nothing."""
+        """Return what remains of a page, if its known times show that all rows stay or all expire. Otherwise return None."""
         if self.column == POSITION:
             extremes = (page.least_position, page.greatest_position)
         elif self.column in page.known_times:
@@ -91,7 +92,10 @@ class Expiry:
 
 
 class _Remainder(NamedTuple):
-    """The rows of a page that stay. ``is_long_lived``: whether the next steps will leave at least half of them alone."""
+    """The rows of a page that have not expired.
+
+    ``is_long_lived`` says whether the next steps of the horizon will probably leave at least half of these rows alone.
+    """
 
     rows: pa.Table
     is_long_lived: bool
@@ -131,7 +135,7 @@ def expire_run(run: Run, expiry: Expiry, columns: Sequence[str], cut: Cut) -> li
 
 
 def count_layers(pages: Sequence[Page]) -> int:
-    """Return the greatest number of pages that may have the same key. They are in the order of their last keys."""
+    """Return the greatest number of pages whose key ranges overlap. The pages must be in the order of their last keys."""
     layers = 0
     ended_pages = 0
     for begun_pages, first_key in enumerate(sorted(page.first_key for page in pages), 1):
@@ -142,7 +146,7 @@ def count_layers(pages: Sequence[Page]) -> int:
 
 
 def _filter_page(page: Page, expiry: Expiry, columns: Sequence[str]) -> _Remainder | None:
-    """Return None if all rows stay."""
+    """Return the rows of a page that have not expired, or None if no row has expired."""
     rows = page.open(columns)
     times = expiry.read_times(rows)
     expiry.note_times(page, times)

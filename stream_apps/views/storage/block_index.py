@@ -1,15 +1,15 @@
 """The index by which a lookup reads only some *blocks* of a compressed file. A block is one data page of each Parquet column.
 
-It lies before the footer, where other readers of Parquet do not look:
+The index lies before the footer, where other readers of Parquet do not look. A leaf is a column of Parquet.
 
     `_Header`
     int64[2, blocks]                the first scope and position of each block
     uint32[leaves, blocks + 2]      the bounds of each leaf's dictionary and data pages in the file
-    uint32[leaves, blocks + 1]      the CRC-32C of these
+    uint32[leaves, blocks + 1]      the CRC-32C of each dictionary and data page
     uint8[]                         a Bloom filter of the scopes
     `_TRAILER`
 
-It only saves work. A file without it, or with another magic number, is read whole.
+The index only saves work. A file without an index, or with another magic number, is read whole.
 """
 
 import struct
@@ -43,7 +43,7 @@ class _Header(NamedTuple):
 
 
 class BlockRanges(NamedTuple):
-    """The numbers of the regions that a file may have rows of, and the first and last block of each."""
+    """The indexes of the regions that may have rows in a file, and the first and last block of each such region."""
 
     region_numbers: I64
     firsts: I64
@@ -51,7 +51,7 @@ class BlockRanges(NamedTuple):
 
 
 class DecodedBlocks(NamedTuple):
-    """The rows of the blocks for which ``is_included`` is true, if each block has ``block_rows``."""
+    """The decoded rows of some blocks of a file. ``is_included`` marks these blocks, and ``block_rows`` is their length."""
 
     rows: SortedRows
     is_included: Mask
@@ -64,7 +64,7 @@ class DecodedBlocks(NamedTuple):
 
 
 class BlockIndex:
-    """The index of one file. All of its ``block_count`` blocks have ``block_rows``, except the last."""
+    """The index of one file. Each of its ``block_count`` blocks has ``block_rows`` rows, except the last."""
 
     def __init__(self, content: bytes, footer: bytes) -> None:
         self._header = _Header(*_HEADER.unpack_from(content))
@@ -85,7 +85,7 @@ class BlockIndex:
         return FooterTemplate(self._encoded_footer)
 
     def find_blocks(self, regions: Regions) -> BlockRanges:
-        """Return where the rows of some regions would be."""
+        """Return the blocks that may contain the rows of each region."""
         begins, ends = regions.locate((self._scopes, self._positions, self._positions))
         numbers = np.flatnonzero(
             may_contain(self._filter, regions.scopes) & (ends > 0) & (regions.firsts <= regions.lasts)
@@ -111,7 +111,7 @@ class BlockIndex:
 
 
 def compress_with_index(rows: pa.Table, block_rows: int) -> pa.Buffer:
-    """Return the compressed file of some sorted rows. It has an index, unless they cannot be written as blocks of Parquet."""
+    """Return the compressed file of sorted rows. It has a block index, unless the rows cannot be written as Parquet blocks."""
     compressed = compress_rows(rows, block_rows)
     if not is_parquet(compressed):
         return compressed
@@ -148,7 +148,7 @@ def _build_index(rows: pa.Table, block_rows: int, file: bytes, footer: FooterTem
 
 
 def read_index(file: OpenFile) -> BlockIndex | None:
-    """Return the index of a compressed file, if it has one. Raises `OSError` if that is damaged."""
+    """Return the index of a compressed file, or None if it has none. Raises `OSError` if the index is damaged."""
     footer_end = file.size_bytes - TAIL_BYTES
     tail = _read_range(file, footer_end, file.size_bytes)
     if not tail.endswith(PARQUET_MAGIC):

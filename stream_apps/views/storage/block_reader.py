@@ -1,7 +1,8 @@
 """Lookups in a segment that has no decoded copy.
 
-They read blocks until that has cost as much as decoding the whole segment. Then the segment is cached if there is room. So a rare
-lookup decodes no file, frequent ones soon decode nothing, and a state that exceeds the cache does not keep displacing itself.
+Lookups read single blocks until their total cost equals the cost of decoding the whole segment. Then the segment is cached if
+there is room. So a rare lookup decodes no whole file, frequent lookups soon decode nothing, and a state that exceeds the cache
+does not keep displacing its own files.
 """
 
 import logging
@@ -22,14 +23,14 @@ from fluvial.stream_apps.worker.isolation.stopwatch import filling_cache
 
 log = logging.getLogger(__name__)
 
-# A segment is cached when lookups have read so many times its number of blocks.
+# A segment is cached once lookups have read this multiple of its number of blocks.
 CACHED_AFTER_PASSES = 1.0
-# The fixed cost of a read equals that of so many blocks.
+# The fixed cost of one read, expressed as a number of blocks.
 READ_COST_BLOCKS = 10
 
 
 class RegionLimits(NamedTuple):
-    """A lookup needs only so many rows from the start of each region, or from its end. None is no limit."""
+    """The number of rows that a lookup needs from the start of each region, and from its end. None means no limit."""
 
     first_rows: int | None
     last_rows: int | None
@@ -41,12 +42,16 @@ ALL_ROWS = RegionLimits(None, None)
 class NoBlocksError(Exception):
     """The caller should use the decoded segment instead.
 
-    That includes all failures: reading the whole file replaces a damaged copy, outlasts an outage, and reports a lost file.
+    It is also raised for all failures, because a read of the whole file can handle them: it replaces a damaged copy, outlasts an
+    outage, and reports a lost file.
     """
 
 
 class BlockReader:
-    """Its methods raise `NoBlocksError`. Threads may share it, because its counter only affects speed."""
+    """Reads blocks of one segment. Its methods raise `NoBlocksError` if the caller should read the whole segment instead.
+
+    Threads may share a reader, because its counter only affects speed.
+    """
 
     def __init__(self, cache: DiskCache, entry: CacheEntry, decoded_bytes: int) -> None:
         self._cache = cache
@@ -56,7 +61,7 @@ class BlockReader:
         self._blocks_read = 0
 
     def read(self, regions: Regions, edges: RegionLimits) -> SortedRows | None:
-        """Return rows that include the edges of some regions; None if the index shows that there are none."""
+        """Return the rows of the blocks that cover the regions as far as ``edges`` asks, or None if no block has any of them."""
         index = self._find_index()
         numbers, firsts, lasts = index.find_blocks(regions)
         if not len(numbers):
@@ -99,7 +104,7 @@ class BlockReader:
         return index
 
     def _find_blocks(self, index: BlockIndex, numbers: I64) -> DecodedBlocks:
-        """Return blocks that include those with some numbers."""
+        """Return decoded blocks that include the given block numbers. The blocks of the last read are reused if possible."""
         blocks = self._cache.find_blocks(self._entry)
         if blocks is None or blocks.block_rows != index.block_rows or not blocks.is_included[numbers].all():
             is_included = np.zeros(index.block_count, np.bool_)

@@ -19,14 +19,14 @@ def build_filter(numbers: I64) -> U8:
 
 
 def may_contain(bloom_filter: U8, numbers: I64) -> Mask:
-    """Return which numbers may be among those of a filter."""
+    """Return a mask of the numbers that may have been added to the filter."""
     bits = _choose_bits(numbers, 8 * len(bloom_filter))
     is_set = (bloom_filter[bits >> 3] >> (bits & 7)) & 1
     return np.asarray(is_set.all(axis=0))
 
 
 def _choose_bits(numbers: I64, bit_count: int) -> I64:
-    """Return int64[probes, numbers], by double hashing."""
+    """Return the bit indexes of each number as int64[probes, numbers]. They are chosen by double hashing."""
     hashes = mix(numbers, 0)
     probes = hashes.astype(np.uint32) + _PROBES * (hashes >> 32).astype(np.uint32)
     bits: I64 = probes.astype(np.int64)

@@ -4,15 +4,15 @@ Each copy is in one of four tiers, which evict the least recently used one when 
 
     frequent    decoded, for the lookups and merges to come. Most runs are merged away here, and so are never compressed
     recent      decoded, and only passing through: sealed runs of stores by time, and what scans have read
-    unsent      compressed, not uploaded. These cannot be evicted: the worker limits them by checkpoints and backpressure
-    uploaded    compressed; it has the rest of the limit
+    unsent      compressed, not uploaded. They cannot be evicted: the worker limits them by checkpoints and backpressure
+    uploaded    compressed and uploaded. This tier gets the room that the other tiers leave
 
 A segment that no batch will read is cold, and gets no decoded file. It waits in memory until it is compressed.
 
-The indexes of compressed files (`block_index`) are cached in memory, whether these files are on the disk or not. So are the
-blocks that were last read of each file, because a step often counts the rows of its keys, and then reads them.
+The indexes of compressed files (`block_index`) are cached in memory, whether the files are on the disk or not. So are the blocks
+that were last read from each file, because a node often counts the rows of its keys, and then reads them.
 
-No method waits for room, because only a checkpoint makes some, and that waits for the batch.
+No method waits for room. Only a checkpoint frees room, and a checkpoint waits for the current batch, so that would deadlock.
 """
 
 import hashlib
@@ -63,20 +63,20 @@ MAX_RECENT_BYTES = 384 << 20
 # The parts of the limit that decoded copies may take.
 RECENT_SHARE = 0.25
 FREQUENT_SHARE = 0.4
-# A recent copy that is followed by this part of its tier's limit will leave soon.
+# A recent copy is compressed in advance once newer copies fill this share of its tier, because it will be evicted soon.
 COMPRESS_AHEAD_SHARE = 0.6
-# A segment whose blocks can be read only displaces copies that were not used for so long.
+# A segment that can also be read in blocks only displaces copies that have not been used for this long.
 STALE_SECONDS = 60.0
-# After a failed write, the limit is this part of the cache's size, for so long.
+# After a failed write, the limit drops to this share of the cache's current size, for this many seconds.
 FULL_DISK_SHARE = 0.8
 FULL_DISK_SECONDS = 60.0
 # What cannot be written stays in memory until it is uploaded.
 MAX_UNWRITTEN_BYTES = 256 << 20
-# Beyond this, the batches compress their cold segments themselves.
+# If cold segments take more memory than this, a batch compresses its cold segments itself.
 MAX_COLD_BYTES = 16 << 20
-# So many decoded files stay mapped. Linux allows a process 65,530 mappings by default.
+# At most this many decoded files stay mapped. Linux allows a process 65,530 mappings by default.
 MAX_MAPPED_FILES = 4096
-# Ends the name of a decoded copy that no other process can use.
+# The file suffix of a decoded copy that no later process can take over.
 _PRIVATE_SUFFIX = "arrow"
 
 
@@ -85,7 +85,7 @@ class ViewResourceError(FluvialError):
 
 
 class Budget:
-    """A number of bytes that threads take from."""
+    """A memory budget in bytes that threads share. A reservation ends when its owner is garbage collected."""
 
     def __init__(self, most_bytes: int) -> None:
         self.most_bytes = most_bytes
@@ -95,7 +95,7 @@ class Budget:
         self._lock = threading.RLock()
 
     def reserve(self, size: int, owner: object) -> bool:
-        """Take bytes for the lifetime of an object if there are enough, and return whether there were."""
+        """Reserve bytes for the lifetime of ``owner``. Return False, and reserve nothing, if the budget lacks the room."""
         with self._lock:
             if self.used_bytes + size > self.most_bytes:
                 return False
@@ -112,7 +112,10 @@ class Budget:
 
 @dataclass(slots=True, eq=False)
 class CacheEntry:
-    """Stands for a segment, without keeping it alive. With ``block_rows``, it is compressed with an index."""
+    """The cache's handle for a segment. It does not keep the segment alive.
+
+    If ``block_rows`` is set, the compressed file gets a block index, and blocks of that many rows.
+    """
 
     block_rows: int | None = None
     stored_file: StoredFile | None = None
@@ -125,7 +128,7 @@ class CacheEntry:
 
 
 class Tier[Cached: Copy | BlockIndex | DecodedBlocks]:
-    """Copies, the least recently used one first. ``added_bytes`` counts all that it ever had."""
+    """One tier of the cache, with the least recently used copy first. ``added_bytes`` is the size of all copies ever added."""
 
     def __init__(self) -> None:
         self.copies: OrderedDict[CacheEntry, Cached] = OrderedDict()
@@ -154,7 +157,7 @@ class Tier[Cached: Copy | BlockIndex | DecodedBlocks]:
         return copy
 
     def can_release(self, needed_bytes: float) -> bool:
-        """Return whether evicting so many bytes would only hit stale copies."""
+        """Return whether ``needed_bytes`` can be freed by evicting only copies that were not used for `STALE_SECONDS`."""
         stale_before = time.monotonic() - STALE_SECONDS
         for entry, copy in self.copies.items():
             if needed_bytes <= 0 or entry.used_at > stale_before:
@@ -174,7 +177,10 @@ class Tier[Cached: Copy | BlockIndex | DecodedBlocks]:
 
 
 class DiskCache:
-    """Thread-safe. Reads raise the errors of `fetch_file`, and `LostStateError` if the only copy of a segment is gone."""
+    """Keeps the local copies of all segments of a process within a limit. It is thread-safe.
+
+    Reads raise the errors of `fetch_file`, and `LostStateError` if the only copy of a segment is gone.
+    """
 
     def __init__(self, parent: Path | None, max_bytes: int, max_index_bytes: int = 0) -> None:
         parent = parent or Path(tempfile.gettempdir())
@@ -226,17 +232,20 @@ class DiskCache:
     # --- segments
 
     def add_new(self, entry: CacheEntry, content: Content) -> None:
-        """Store the Arrow stream of a new segment. It is only compressed when a checkpoint needs it, or another copy its room."""
+        """Store the Arrow stream of a new segment in the frequent tier.
+
+        It is only compressed when a checkpoint needs it, or when another copy needs its room.
+        """
         if not self._add_frequent(entry, content):
             self.compress(entry, as_buffer(content))
 
     def add_sealed(self, entry: CacheEntry, content: Content) -> None:
-        """Like `add_new`, for a segment that will not be merged, and that only the next few batches read."""
+        """Store a new segment that will not be merged, and that only the next few batches read, in the recent tier."""
         if not self._add_recent(entry, content):
             self.compress(entry, as_buffer(content))
 
     def add_cold(self, entry: CacheEntry, content: pa.Buffer) -> None:
-        """Like `add_new`, for a cold segment."""
+        """Take a new segment that no batch is expected to read. It waits in memory for its compression, if there is room."""
         if self._cold.size_bytes + content.size <= min(MAX_COLD_BYTES, self._recent_limit):
             self._add(self._cold, entry, MemoryCopy(content))
         else:
@@ -258,7 +267,7 @@ class DiskCache:
         return self._read(entry, *self._decoded_tiers) or self._decode(entry, self._add_recent)
 
     def read_for_lookup(self, entry: CacheEntry) -> pa.Buffer:
-        """Like `read_decoded`, for a segment that later batches will probably read too."""
+        """Return the Arrow stream of a segment. If it must be decoded, cache it in the frequent tier for later lookups."""
         return self._read(entry, *self._decoded_tiers) or self._decode(entry, self._add_frequent)
 
     def find_mapped(self, entry: CacheEntry) -> SortedRows | None:
@@ -322,7 +331,7 @@ class DiskCache:
         return compressed
 
     def mark_stored(self, entry: CacheEntry, file: StoredFile) -> None:
-        """Allow the eviction of a segment."""
+        """Record that a segment was uploaded as ``file``, which allows the cache to evict it."""
         with self._lock:
             entry.stored_file = file
             copy = self.unsent.pop(entry) or self.uploaded.pop(entry)
@@ -343,7 +352,7 @@ class DiskCache:
                 self.frequent.copies[entry] = DecodedFile.of_stamped(path)
 
     def promote(self, entry: CacheEntry) -> None:
-        """Protect a decoded copy from sealed segments and scans, if these have displaced it before."""
+        """Move a decoded copy to the frequent tier if it had to be decoded again, so that scans no longer displace it."""
         if entry.was_decompressed and entry in self.recent.copies:
             with self._lock:
                 if copy := self.recent.pop(entry):
@@ -351,7 +360,7 @@ class DiskCache:
             self._shrink(self.frequent, self._frequent_limit)
 
     def demote(self, entry: CacheEntry) -> None:
-        """Let a promoted copy compete with the recent ones again."""
+        """Move a copy that `promote` has protected back to the recent tier."""
         if entry in self.frequent.copies and not entry.is_frequent:
             with self._lock:
                 if copy := self.frequent.pop(entry):
@@ -359,7 +368,10 @@ class DiskCache:
             self._shrink(self.recent, self._recent_limit)
 
     def remove(self, entry: CacheEntry) -> None:
-        """Delete the copies of a segment. The garbage collector may call it under the lock; then `evict` deletes them."""
+        """Delete the copies of a segment.
+
+        The garbage collector may call this method while the lock is held. The copies are then deleted later, by `evict`.
+        """
         entry.is_removed = True
         self._removed.append(entry)
         if self._lock.acquire(blocking=False):
@@ -386,7 +398,7 @@ class DiskCache:
             self.indexes.shrink(self._max_index_bytes)
 
     def drop_index(self, entry: CacheEntry) -> None:
-        """Undo `add_index`."""
+        """Forget the cached index of a segment."""
         with self._lock:
             self.indexes.pop(entry)
 
@@ -396,13 +408,13 @@ class DiskCache:
             return self.blocks.use(entry)
 
     def add_blocks(self, entry: CacheEntry, blocks: DecodedBlocks) -> None:
-        """Keep some blocks of a segment in memory, instead of any others."""
+        """Keep some blocks of a segment in memory. They replace the blocks of this segment that were kept before."""
         self._add(self.blocks, entry, blocks)
         with self._lock:
             self.blocks.shrink(self._max_index_bytes / 2)
 
     def open_compressed(self, entry: CacheEntry) -> OpenFile:
-        """Return the compressed file of a segment, or raise `OSError`. It is only fetched if it cannot be read where it is."""
+        """Open the compressed file of a segment, or raise `OSError`. It is only downloaded if the storage cannot read ranges."""
         report_progress()
         with self._lock:
             copy = self.unsent.use(entry) or self.uploaded.use(entry)
@@ -438,7 +450,7 @@ class DiskCache:
     # --- limits
 
     def evict(self, needed_bytes: int = 0) -> None:
-        """Drop the copies beyond the limits that can be fetched again."""
+        """Enforce the limits by dropping copies that can be restored from a compressed or an uploaded file."""
         limit = self.limit_bytes
         with self._lock:
             self._drop_removed()
@@ -461,7 +473,7 @@ class DiskCache:
         return bool(self._cold.copies) or self.recent.size_bytes > COMPRESS_AHEAD_SHARE * self._recent_limit
 
     def compress_ahead(self) -> bool:
-        """Compress a copy that is cold or soon displaced, so that no batch has to wait for that. Return whether there was one."""
+        """Compress one copy that is cold or will soon be evicted, so that no batch has to. Return whether one was compressed."""
         if (oldest := self._find_oldest_uncompressed()) is None:
             return False
         entry, copy = oldest
@@ -511,7 +523,7 @@ class DiskCache:
         return entry.stored_file is not None or entry in self.unsent.copies
 
     def _shrink(self, tier: Tier[Copy], max_bytes: float) -> None:
-        """Evict decoded copies, after compressing those that are the only ones."""
+        """Evict decoded copies until a tier fits. A segment that has no compressed file yet is compressed first."""
         while True:
             with self._lock:
                 if not tier.copies or tier.size_bytes <= max_bytes:

@@ -39,9 +39,9 @@ class Failure:
 
     Attributes:
         message: DuckDB's error.
-        values: those that the expression has read, or that name the group, as texts by column.
-        offset: that of the event, if the row is one.
-        table_row_id: its id, if it is a row of the table.
+        values: the values that the expression has read, or that name the group, as texts by column.
+        offset: the offset of the event, if the row is an event.
+        table_row_id: the id of the row, if it is a row of the table.
         is_oversized: whether it exceeds a limit.
     """
 
@@ -66,7 +66,7 @@ def flags_of(rows: pa.Table, column: str) -> Mask:
 
 
 def keys_of(rows: pa.Table) -> Keys:
-    """Return the sort keys of rows. Those that flow between nodes have only an id."""
+    """Return the scopes, positions and ids of rows. Rows that flow between nodes have only an id, which serves as all three."""
     ids = numbers_of(rows, ID)
     if rows.schema.get_field_index(SCOPE) < 0:
         return ids, ids, ids
@@ -85,7 +85,7 @@ def with_columns(rows: pa.Table, columns: Mapping[str, Any]) -> pa.Table:
 
 
 def _to_arrow(values: Any) -> pa.Array:
-    """Like ``pa.array``, but wrap the most common arrays directly."""
+    """Convert values to an Arrow array. The most common NumPy types are wrapped directly, which is faster than ``pa.array``."""
     kind = _ARROW_TYPES.get(values.dtype) if isinstance(values, np.ndarray) else None
     if kind is None:
         return pa.array(values)
@@ -132,7 +132,7 @@ def is_ascending(numbers: I64) -> bool:
 
 
 def concat_rows(parts: Sequence[pa.Table]) -> pa.Table:
-    """Like ``pa.concat_tables``, but a single part with rows stays in one piece, so that its columns are read without a copy."""
+    """Concatenate tables. If only one has rows, return that table itself, so that its columns can be read without a copy."""
     filled = [part for part in parts if len(part)]
     if len(filled) == 1 and (filled[0] is parts[0] or filled[0].schema.equals(parts[0].schema, check_metadata=True)):
         return filled[0]
@@ -183,7 +183,7 @@ def find_variable_columns(schema: pa.Schema) -> list[int]:
 
 
 def measure_rows(rows: pa.Table, variable_columns: Sequence[int] | None = None) -> int:
-    """Return about how many bytes rows have. Unlike Arrow's own sizes, it follows from their values alone."""
+    """Return the approximate size of rows in bytes. Unlike Arrow's own sizes, the result depends only on their values."""
     if variable_columns is None:
         variable_columns = find_variable_columns(rows.schema)
     size = 8 * len(rows) * int(rows.num_columns - len(variable_columns))
@@ -193,7 +193,7 @@ def measure_rows(rows: pa.Table, variable_columns: Sequence[int] | None = None) 
 
 
 def _read_offsets(values: pa.Array) -> I64 | None:
-    """Return where each value begins and the last ends, if all are texts."""
+    """Return the offsets of an array of large strings without nulls, or None for any other array."""
     if not pa.types.is_large_string(values.type) or not len(values) or values.null_count:
         return None
     return np.frombuffer(values.buffers()[1], np.int64, len(values) + 1, 8 * values.offset)
@@ -217,7 +217,7 @@ def _measure_values(values: pa.Array) -> int:
 
 
 def starts_of(*ordered: I64) -> Mask:
-    """Return which rows differ from the one before in any of some arrays."""
+    """Return a mask of the rows that begin a group: the first row, and each that differs from its predecessor in any array."""
     is_start = np.zeros(len(ordered[0]), np.bool_)
     is_start[:1] = True
     for numbers in ordered:
@@ -236,7 +236,7 @@ def consolidate(changes: pa.Table) -> pa.Table:
     if len(changes) < MANY_ROWS or SCOPE not in changes.schema.names:
         changes = changes.combine_chunks()
     keys = keys_of(changes)
-    if are_keys_ascending(keys):  # as those of new events and of a sorted backlog are
+    if are_keys_ascending(keys):  # as they are for new events and for a sorted backlog
         return changes.combine_chunks()
     return take_rows(changes, sort_net_changes(keys, numbers_of(changes, SIGN) == REMOVED))
 
@@ -264,7 +264,11 @@ def drop_unchanged(changes: pa.Table) -> pa.Table:
 
 
 def filter_versions(changes: pa.Table, compared: Sequence[str], choose: Callable[[I64], Mask]) -> pa.Table:
-    """Return some changes. ``choose`` gets for each the first row that agrees with it in the id and in some columns."""
+    """Return the changes that ``choose`` selects.
+
+    ``choose`` gets the version of each change, and returns a mask. The version is the index of the first change that has the same
+    id and the same values in the ``compared`` columns.
+    """
     if flat := flatten_table(changes):
         [rows] = choose(flat.find_first_equal([ID, *compared])).nonzero()
         is_unchanged = len(rows) == len(changes) and changes.column(0).num_chunks == 1
@@ -274,7 +278,7 @@ def filter_versions(changes: pa.Table, compared: Sequence[str], choose: Callable
 
 
 def find_versions(changes: pa.Table, compared: Sequence[str]) -> I64:
-    """Return for each change the first one that agrees with it in the id and in some columns."""
+    """Return the version of each change: the index of the first change with the same id and equal ``compared`` columns."""
     ids = numbers_of(changes, ID)
     id_numbers = PairIndex(ids, ids).numbers
     # In a backlog, most rows are new.
@@ -303,7 +307,10 @@ def number_repetitions(groups: I64, contents: I64) -> I64:
 
 
 def find_changed(versions: I64, old_rows: int) -> Mask:
-    """Return which rows are only among the first ``old_rows``, or only among the others; see `filter_versions`."""
+    """Return a mask of the rows whose version occurs only among the first ``old_rows`` rows, or only among the later rows.
+
+    ``versions`` is a result of `find_versions`.
+    """
     is_new = np.zeros(len(versions), np.bool_)
     is_new[versions[old_rows:]] = True
     is_changed: Mask = (versions < old_rows) != is_new[versions]
@@ -319,7 +326,7 @@ def is_among(numbers: I64, others: I64) -> Mask:
 
 
 def is_among_sorted(numbers: I64, ascending: I64) -> Mask:
-    """Like `is_among`, but without the cost of an index. ``ascending`` must not be empty."""
+    """Return which numbers are also in ``ascending``, which must not be empty. A binary search saves building a hash table."""
     is_present: Mask = ascending.take(ascending.searchsorted(numbers), mode="clip") == numbers
     return is_present
 

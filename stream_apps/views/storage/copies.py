@@ -18,7 +18,10 @@ from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
 
 class OpenFile(NamedTuple):
-    """A compressed file, wherever it is. ``read_ranges`` returns the unverified bytes between ascending begins and ends."""
+    """A compressed file in memory, on the disk or in the storage.
+
+    ``read_ranges`` takes ascending pairs of a begin and an end, and returns the bytes of each range without verifying them.
+    """
 
     size_bytes: int
     read_ranges: Callable[[Sequence[tuple[int, int]]], list[bytes]]
@@ -43,9 +46,9 @@ class MemoryCopy:
 
 
 class DecodedFile:
-    """An Arrow stream. Most reads need few of its bytes, so only its size and modification time are verified.
+    """A file with an Arrow stream. Most reads need few of its bytes, so only its size and modification time are verified.
 
-    One that a later process may take over is named like a `CompressedFile`, with its `stamp` as the checksum.
+    A file that a later process may take over is named like a `CompressedFile`, with its `stamp` as the checksum.
     """
 
     def __init__(self, path: Path) -> None:
@@ -58,12 +61,12 @@ class DecodedFile:
 
     @property
     def stamp(self) -> str:
-        """Changes with the file, and when the machine starts again: its crash may have left the file incomplete."""
+        """A value that changes when the file does, and when the machine restarts: a crash may have left the file incomplete."""
         return compute_checksum(f"{read_boot_id()} {self.size_bytes} {self._modified_ns}".encode())
 
     @classmethod
     def of_stamped(cls, path: Path) -> "DecodedFile":
-        """Return a file with a stamp in its name, or raise `OSError` if that is outdated."""
+        """Open a file that has its stamp in its name. Raises `OSError` if the stamp no longer matches."""
         file = cls(path)
         if file.stamp != path.name.split(".")[1]:
             raise OSError(f"{path} may be damaged")
@@ -90,7 +93,10 @@ class DecodedFile:
 
 
 class CompressedFile:
-    """Its name is ``<number>.<checksum>``. After the upload, ``.<key>`` follows, by which a later process finds it."""
+    """A compressed segment on the local disk, named ``<number>.<checksum>``.
+
+    After the upload, the name also ends with ``.<key>``, by which a later process finds the file.
+    """
 
     def __init__(self, path: Path) -> None:
         weakref.finalize(self, remove_file, path)

@@ -48,7 +48,7 @@ def _differ_from_first(rows: pa.Table, index: PairIndex) -> Mask:
 
 
 def _repeats(column: pa.ChunkedArray, first_rows: I64) -> bool:
-    """Return whether it has texts, of which each equals that of its first row. That is usual, and needs no copies."""
+    """Return whether a column has only texts, and each equals the text in its group's first row. This check copies nothing."""
     if column.null_count or not pa.types.is_large_string(column.type):
         return False
     return bool(repeats_texts(*view_texts(as_array(column)), first_rows))

@@ -1,7 +1,7 @@
 """An external merge sort of changes: each batch becomes a sorted run on disk, and all runs are read once, in portions.
 
-Files may be cut differently by each worker, but portions decide what is published. So these end at keys of a sample, which
-follows from the batches alone.
+Each worker may cut its files differently, but the portions decide what is published, and must be the same everywhere. So a
+portion ends at a key from a sample of the input, which depends only on the batches.
 """
 
 from collections.abc import Sequence
@@ -23,13 +23,16 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 SAMPLES_PER_PORTION = 64
 # The last portion may be larger, because a small rest would become a run of its own in each store.
 LAST_PORTION_SCALE = 1.125
+# A store sorts its rows by these two columns, and then by id. Here they hold the time and the scope of a change, in that order.
+_PRIMARY_SORT = SCOPE
+_SECONDARY_SORT = POSITION
 
 
 class ExternalSort:
     """Sorts several inputs by the same keys: a time, a scope, and the id. All batches are added before a portion is taken.
 
     Attributes:
-        added_bytes: the size of all batches. A narrow row counts as its share of a portion.
+        added_bytes: the size of all batches. A narrow row counts as more than its size, which bounds the rows of a portion.
     """
 
     def __init__(self, workspace: Workspace, schemas: Sequence[pa.Schema]) -> None:
@@ -42,12 +45,12 @@ class ExternalSort:
         self.is_finished = False
 
     def add(self, side: int, changes: pa.Table, times: I64, scopes: I64) -> None:
-        """Add at least one change of an input."""
+        """Add a batch of changes, which must not be empty, to the input with the index ``side``."""
         changes = changes.select(self._schemas[side].names)
         self._add_samples(changes, times, scopes)
         renamed = changes.rename_columns([_name_stored(name) for name in changes.schema.names])
         store = self.stores[side]
-        rows = with_columns(renamed, {SCOPE: times, POSITION: scopes})
+        rows = with_columns(renamed, {_PRIMARY_SORT: times, _SECONDARY_SORT: scopes})
         store.write(rows.select(store.schema.names).cast(store.schema))
 
     def _add_samples(self, changes: pa.Table, times: I64, scopes: I64) -> None:
@@ -74,7 +77,10 @@ class ExternalSort:
         return inputs
 
     def _take_end(self) -> Key:
-        """Return the key after the next portion; empty after the last. It only divides a scope that fills a portion."""
+        """Return the exclusive end of the next portion, or an empty key if it is the last portion.
+
+        A portion ends between two scopes, unless a single scope fills it.
+        """
         samples = self._samples
         if len(samples) <= LAST_PORTION_SCALE * SAMPLES_PER_PORTION:
             return ()
@@ -104,7 +110,7 @@ class ExternalSort:
 
 
 def _name_stored(column: str) -> str:
-    """An input may have a scope and a position of its own."""
+    """Return the name under which a column of an input is stored. Its own scope and position must not replace the sort keys."""
     return f"{column}_of_input" if column in (SCOPE, POSITION) else column
 
 

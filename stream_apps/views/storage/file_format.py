@@ -1,14 +1,14 @@
 """The two forms of stored rows: an Arrow stream, which is read without a copy, and a compressed file, which is small.
 
 A compressed file is Parquet. Declared columns have their values, so other tools can read the files of a table. Internal columns,
-whose names begin with two underscores, may be reduced to what the file's metadata cannot say:
+whose names begin with two underscores, may be reduced: the file's metadata then says how to compute their values.
 
     {"__position": {"equals": "event_time"}}    the column has only nulls
     {"__id": {"step": 65536, "base": 3}}        the column has (value − base) / step
     {"__id": {"hash": ["__c1"], "seed": 1}}     the column has only nulls; see `hash_rows`. Tables have no such files
 
 A column of intervals is stored as structs. Views can have values that Parquet would change, such as lists of intervals.
-Their rows are stored as a compressed Arrow stream instead. So may older files with any intervals.
+Their rows are stored as a compressed Arrow stream instead. Older files with any intervals may be such streams too.
 """
 
 import base64
@@ -31,18 +31,18 @@ from fluvial.base.formats.versions import ROW_FILE
 from fluvial.stream_apps.plan.views.nodes import ID, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, hash_rows, view_texts
 
-# So many values decide the encoding of a column. Smaller files are not worth a reduction.
+# The number of values that are sampled to choose the encoding of a column. Smaller files are not worth a reduction.
 SAMPLE_ROWS = 2048
-# Of long texts, fewer do. If such a text repeats beyond them, the compression finds that.
+# A sample of long texts ends at this size. If a text repeats beyond the sample, the compression still finds that.
 _SAMPLE_TEXT_BYTES = 48 << 10
 _MIN_SAMPLE_ROWS = 128
 # Arrow's writer has a fixed cost for each portion of a column.
 _WRITTEN_ROWS = 8192
 # zstd takes several microseconds to begin a page, and shrinks so few encoded numbers hardly more than Snappy does.
 _SHORT_BLOCK_ROWS = 512
-# For so few values, NumPy keeps the GIL. Getting it back would take longer than the work.
+# For this few values, NumPy keeps the GIL. Getting it back would take longer than the work.
 _DIFFERENCE_ROWS = 500
-# Equal neighbours are a run from this mean length on.
+# A column counts as runs of equal values if these runs have at least this mean length.
 _RUN_ROWS = 16
 # Every lookup reads the dictionaries of a file with blocks.
 MAX_DICTIONARY_BYTES = 32 << 10
@@ -53,7 +53,7 @@ _HASH_DISTANCE = 1 << 34
 _METADATA_KEY = b"fluvial"
 PARQUET_MAGIC = b"PAR1"
 _STREAM_MAGIC = b"\xff\xff\xff\xff"
-# Ids are recognized as hashes of up to so many columns. Their seed is one more than their partition.
+# Ids are recognized as hashes of up to this many columns. Their seed is one more than their partition.
 _MAX_HASHED_COLUMNS = 4
 _SEEDS = range(1, 65)
 _LOCATION = "the state of a table or view"
@@ -68,7 +68,7 @@ _DELTA = "DELTA_BINARY_PACKED"
 _PLAIN = "PLAIN"
 _WORD_TYPES = (pa.int64(), pa.timestamp("us"), pa.timestamp("us", "UTC"))
 _TEXT_TYPES = (pa.large_string(), pa.large_binary())
-# Parquet is known to keep these, and lists of them. Files with other types are checked.
+# Parquet is known to preserve these types, and lists of them. Files with other types are read back and compared.
 _EXACT_TYPES = frozenset(
     (*_WORD_TYPES, pa.bool_(), pa.int8(), pa.int32(), pa.float64(), pa.date32(), pa.large_string(), pa.large_binary())
 )
@@ -91,7 +91,7 @@ def serialize_rows(rows: pa.Table) -> pa.Buffer:
 
 
 def serialize_taken(rows: pa.Table, numbers: I64) -> pa.Buffer:
-    """Return the stream of some rows. Its bytes follow from their values alone, so it can be published."""
+    """Return the Arrow stream of the rows at some indexes. Its bytes depend only on the values, so it can be published."""
     if len(numbers) and (flat := flatten_table(rows)):
         stream, _ = flat.take(numbers)
         return stream
@@ -122,7 +122,10 @@ def _read_schema(header: bytes) -> pa.Schema | None:
 
 
 def compress_rows(rows: pa.Table, block_rows: int | None = None) -> pa.Buffer:
-    """Return the compressed file of some rows. With ``block_rows``, each data page has so many, and their places are listed."""
+    """Return the compressed file of some rows.
+
+    With ``block_rows``, each data page has that many rows, and the file gets Parquet's page index.
+    """
     unchecked = {field.name for field in rows.schema if not _is_exact(field.type)}
     with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError, OSError):
         content = _write_parquet(rows, block_rows)
@@ -139,7 +142,7 @@ def _is_exact(kind: pa.DataType) -> bool:
 
 
 def _has_same_columns(content: pa.Buffer, rows: pa.Table, names: Collection[str]) -> bool:
-    """Return whether a compressed file has kept the columns with some names, which several may share."""
+    """Return whether a compressed file has preserved the values of the named columns. Several columns may have one name."""
     numbers = [number for number, name in enumerate(rows.schema.names) if name in names]
     return bool(_as_sent(decompress_rows(content, names)) == _as_sent(rows.select(numbers)))
 
@@ -155,7 +158,7 @@ def is_arrow_stream(content: pa.Buffer) -> bool:
 
 
 def decompress_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.Table:
-    """Return the rows of a compressed file or an Arrow stream; with ``names``, only those of these columns that it has."""
+    """Return the rows of a compressed file or an Arrow stream. With ``names``, return only the named columns that exist."""
     if is_arrow_stream(content):
         rows = pa.ipc.open_stream(content).read_all()
         return rows if names is None else rows.select([name for name in rows.schema.names if name in names])
@@ -171,7 +174,11 @@ def decompress_rows(content: pa.Buffer, names: Collection[str] | None = None) ->
 
 
 class _StoredColumn(NamedTuple):
-    """A field, the Parquet column that has its values, and the step and base of these; or how it is hashed."""
+    """Describes how to restore one field from a Parquet file.
+
+    ``source`` is the Parquet column with its values. ``reduction`` has their step and base, or the seed of a hash. If the field
+    is a hash, ``hashed_columns`` are the columns from which it is computed.
+    """
 
     field: pa.Field
     source: str
@@ -277,7 +284,7 @@ def _is_internal(name: str) -> bool:
 
 
 def _find_id_hash(rows: pa.Table, names: list[str]) -> _Reduction | None:
-    """Return how the ids of a view's groups follow from their keys. They would take a fifth to a third of the file."""
+    """Return how a view's ids can be computed from its group keys, if they can. Stored ids take a fifth to a third of a file."""
     if len(rows) < SAMPLE_ROWS or not {SCOPE, ID, SIGN} <= set(names) or not all(map(_is_internal, names)):
         return None
     first_row = rows[:1]
@@ -292,7 +299,7 @@ def _find_id_hash(rows: pa.Table, names: list[str]) -> _Reduction | None:
 
 
 def _reduce_columns(columns: dict[str, pa.Array]) -> dict[str, _Reduction]:
-    """Replace internal columns with smaller ones, and return how to restore these."""
+    """Replace internal columns with smaller ones in place, and return the reductions that restore them."""
     reductions: dict[str, _Reduction] = {}
     originals: dict[str, I64] = {}
     for name in sorted(columns, key=_is_internal):

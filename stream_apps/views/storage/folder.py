@@ -1,7 +1,7 @@
 """The private folder of a process in `worker.view_cache_dir`, and what earlier processes have left there.
 
-A process locks its folder, and the system releases the lock when the process dies. The next process removes a folder without a
-lock. A persistent one stays until a worker has taken the files that it can use.
+A process locks its folder, and the system releases the lock when the process dies. The next process removes any folder without a
+lock. A folder that is marked as persistent stays until a worker has taken the files that it can use.
 """
 
 import fcntl
@@ -16,13 +16,13 @@ from itertools import count
 from pathlib import Path
 
 FOLDER_PREFIX = "fluvial-views-"
-# It exists once the folder is locked.
+# This file is created once the folder is locked.
 _LOCKED = "locked"
 _PERSISTENT = "persistent"
 
 
 class CacheFolder:
-    """Thread-safe; it is deleted with this object. Methods that write raise `OSError`."""
+    """The cache folder of this process, which is deleted with this object. It is thread-safe. Writes raise `OSError`."""
 
     def __init__(self, parent: Path) -> None:
         self._parent = parent.absolute()
@@ -64,7 +64,7 @@ class CacheFolder:
             (self.path / _PERSISTENT).touch()
 
     def take_leftover(self, key: str) -> Path | None:
-        """Link the reserved file whose name ends with a key into this folder, if there is one."""
+        """Link the reserved file whose name ends with ``key`` into this folder. Return its new path, or None if there is none."""
         if (leftover := self._leftovers.get(key)) is None:
             return None
         path = self.choose_path(leftover.name.partition(".")[2])

@@ -21,13 +21,13 @@ from fluvial.stream_apps.views.storage.gather_kernels import (
 )
 from fluvial.stream_apps.worker.spare_thread import run_jobs
 
-# From so many rows on, a column is worth waking a second thread.
+# From this many rows on, copying a column is worth waking a second thread.
 SHARED_WORK_ROWS = 50_000
 _OFFSET_BYTES = 8
 
 
 def gather_rows(rows: pa.Table, numbers: I64) -> pa.Table:
-    """Return the rows with some numbers in one piece, or raise `IndexError`. The table must have a row and a column."""
+    """Return the rows at some indexes as a single chunk, or raise `IndexError`. The table must have a row and a column."""
     # Unlike columns, batches all end at the same rows.
     batches = [batch for batch in rows.to_batches() if len(batch)]
     selection = _Selection([len(batch) for batch in batches], numbers)
@@ -37,7 +37,7 @@ def gather_rows(rows: pa.Table, numbers: I64) -> pa.Table:
 
 
 class _Selection:
-    """Some rows of columns whose chunks have certain lengths."""
+    """Row indexes that are resolved to chunks once, and then applied to several columns with the same chunk lengths."""
 
     def __init__(self, lengths: Sequence[int], rows: I64) -> None:
         ends = np.cumsum(lengths)
@@ -80,7 +80,7 @@ class _Selection:
         return pa.Array.from_buffers(kind, len(self._rows), [None, offsets], 0, children=[items])
 
     def _take_spans(self, chunks: Sequence[pa.Array], contents: I64, width: int) -> tuple[pa.Buffer, pa.Buffer]:
-        """Return the offsets and the items of texts or lists; see `locate_spans`."""
+        """Return the offsets buffer and the content buffer of the selected texts or lists. ``width`` is the size of one item."""
         origins = self._find_origins(chunks, _OFFSET_BYTES)
         sources = np.empty(len(self._rows), np.int64)
         offsets = np.empty(len(self._rows) + 1, np.int64)
@@ -100,7 +100,7 @@ def _find_starts(chunks: Sequence[pa.Array], width: int) -> I64:
 
 
 def _find_address(buffer: pa.Buffer | None) -> int:
-    """An empty buffer may be missing."""
+    """Return the address of a buffer, or 0 for None: Arrow may omit an empty buffer."""
     return 0 if buffer is None else int(buffer.address)
 
 

@@ -40,7 +40,7 @@ def hash_rows(rows: pa.Table, columns: Iterable[str], seed: int = 0) -> I64:
 
 
 def hash_contents(rows: pa.Table, columns: Iterable[str]) -> I64:
-    """Like `hash_rows`, but for finding changed rows: −0.0 and 0.0 are the same key, but different values."""
+    """Return a hash of each row's values, for finding changed rows. Unlike `hash_rows`, it tells −0.0 from 0.0."""
     return _hash_columns(rows, columns, 0, zero=-0.0)
 
 
@@ -79,7 +79,11 @@ def _view_words(values: pa.Array, count: int) -> I64:
 
 
 def scopes_of(rows: pa.Table, access: Access) -> I64:
-    """Return a hash of each row's scope. It ascends with any leading column; beside other columns, in stretches of 2³²."""
+    """Return a hash of each row's scope.
+
+    If the access has a leading column, the result ascends with that column. If the scope also has other columns, that holds
+    within each range of 2³² leading values.
+    """
     if access.leading is None:
         return hash_rows(rows, access.scope)
     ids = _hash_values(as_array(rows[access.leading]), 0, 0.0)
@@ -90,7 +94,7 @@ def scopes_of(rows: pa.Table, access: Access) -> I64:
 
 
 def positions_of(rows: pa.Table, access: Access) -> I64:
-    """Return numbers that never descend in the order of an access. Those of times are microseconds."""
+    """Return the position of each row: a number that never descends in the order of the access. Times become microseconds."""
     if access.position is None:
         return np.zeros(len(rows), np.int64)
     values = as_array(rows[access.position])

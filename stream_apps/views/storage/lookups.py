@@ -1,7 +1,8 @@
 """Finds regions in the pages of a store, which are listed from the oldest to the newest.
 
-A few hundred random keys hit as many pages, so the fixed cost of each page matters. It is two calls of kernels, and a slice for
-each hit. These keep the GIL, and the slices of several pages are copied together.
+A hit is the range of rows that one page has for one region. A few hundred random keys hit as many pages, so the fixed cost of
+each page matters. That cost is two calls of kernels, and a slice for each hit. These calls keep the GIL, and the slices of
+several pages are copied together.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -30,7 +31,7 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Page, are_few_and_small
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
-# So many slices of a page cost as much as taking their rows by number.
+# This many slices of a page cost as much as taking their rows by index.
 MAX_SLICES = 6
 # Copying a page of this size costs less than taking some of its rows.
 CONCATENATED_BYTES = 256 << 10
@@ -46,7 +47,7 @@ class _Search:
 
     def __init__(self, regions: Regions) -> None:
         self._array = regions.as_array()
-        # A change of these applies to the following pages.
+        # These are views of the array, so shortening a region also affects the search in the following pages.
         self.regions = Regions(self._array[0], self._array[1], self._array[2])
         self._hits = np.empty((len(regions), 3), np.int64)
 
@@ -60,7 +61,7 @@ class _Search:
                 yield page, slice(first, end)
 
     def find_hits(self, page: Page, span: slice, rows: SortedRows) -> I64:
-        """Return int64[hits, 3]: the number, begin and end of each region that has rows. The next call overwrites it."""
+        """Return int64[hits, 3]: the index, first row and end row of each region with rows. The next call overwrites it."""
         if len(self._hits) <= _FEW_REGIONS:  # a backlog reads too much for the page faults to matter
             rows.keep_resident(page.segment.resident_memory.reserve)
         find = find_few_hits if span.stop - span.start <= _FEW_REGIONS else find_many_hits
@@ -88,7 +89,7 @@ class _Collector:
         self._referenced: list[SortedRows] = []
         self._referenced_bytes = 0
         self._row_count = 0
-        # For each page that is copied whole: its begin and end among the copied rows, and its own rows of the hits.
+        # For each page that is copied whole: its begin and end among the copied rows, and the indexes of its rows that are hits.
         self._whole_pages: list[tuple[int, int, I64]] = []
 
     def add(self, page: Page, rows: SortedRows, hits: I64) -> None:
@@ -121,7 +122,7 @@ class _Collector:
         return list(take_rows(pa.Table.from_batches([batch]), numbers).to_batches())
 
     def finish(self) -> tuple[pa.Table, I64]:
-        """Return rows in one piece, and the numbers of those of the hits. There must be some."""
+        """Return all copied rows as one chunk, and the indexes of the rows that belong to hits. `add` must have been called."""
         is_hit = np.ones(self._row_count, np.bool_)
         for begin, end, numbers in self._whole_pages:
             is_hit[begin:end] = False
@@ -142,7 +143,7 @@ class _Collector:
 def _find_net_changes(
     pages: Sequence[Page], regions: Regions, columns: Sequence[str] | None
 ) -> tuple[pa.Table, I64] | None:
-    """Return rows, and the numbers of the result of `read_net_changes` among them."""
+    """Return rows copied from the pages, and the sorted indexes of the net changes among them. Return None if nothing is hit."""
     collector = _Collector(columns)
     page_count = 0
     for page, rows, hits in _Search(regions).visit(pages):
@@ -167,7 +168,7 @@ def read_net_changes(pages: Sequence[Page], regions: Regions) -> pa.Table | None
 
 
 def read_rows(pages: Sequence[Page], regions: Regions, columns: Sequence[str] | None) -> pa.Table | None:
-    """See `Store.read`; None if no page has any."""
+    """Return the current rows in merged regions, in the order of their keys, or None if no page has a change there."""
     if (rows := _read_small_pages(pages, regions)) is not None:
         return rows.select(columns) if columns else rows
     if (selection := _find_net_changes(pages, regions, columns)) is None:
@@ -178,7 +179,7 @@ def read_rows(pages: Sequence[Page], regions: Regions, columns: Sequence[str] | 
 
 
 def _read_small_pages(pages: Sequence[Page], regions: Regions) -> pa.Table | None:
-    """Search all pages at once, if they are flat and in memory."""
+    """Read the rows of all pages in one kernel call. Return None unless the pages are few, small, flat and in memory."""
     if not pages or not (schema := pages[0].format.flat) or not are_few_and_small(pages):
         return None
     streams = [page.find_stream() for page in pages]
@@ -189,7 +190,7 @@ def _read_small_pages(pages: Sequence[Page], regions: Regions) -> pa.Table | Non
 
 
 def read_changes(pages: Sequence[Page], regions: Regions, columns: Sequence[str]) -> Iterator[pa.Table]:
-    """See `Store.read_changes`."""
+    """Yield the stored changes in merged regions, one table for each page that has any. They are not consolidated."""
     for page, rows, hits in _Search(regions).visit(pages):
         collector = _Collector(columns)
         collector.add(page, rows, hits)
@@ -197,7 +198,7 @@ def read_changes(pages: Sequence[Page], regions: Regions, columns: Sequence[str]
 
 
 def count_changes(pages: Sequence[Page], regions: Regions) -> I64:
-    """See `Store.count`."""
+    """Return the number of stored changes in each region, including removals. The scopes must ascend."""
     counts = np.zeros(len(regions), np.int64)
     search = _Search(regions)
     for page, span in search.select_pages(pages):
@@ -212,7 +213,7 @@ def count_changes(pages: Sequence[Page], regions: Regions) -> I64:
 
 
 def shorten_regions(pages: Sequence[Page], regions: Regions, changes: int, direction: int) -> Regions:
-    """See `Store.shorten`."""
+    """Cut each region after about ``changes`` stored changes, counted from its start (``direction`` 1) or its end (−1)."""
     search = _Search(regions)
     limits = search.regions.lasts if direction > 0 else search.regions.firsts
     edges = RegionLimits(changes, None) if direction > 0 else RegionLimits(None, changes)

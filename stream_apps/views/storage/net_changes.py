@@ -1,4 +1,4 @@
-"""Sorts and merges the changes that a store writes. Small ones stay serialized; see `flat_rows`."""
+"""Sorts and merges the changes that a store writes. Small batches stay serialized, so that `flat_rows` can process them."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -25,12 +25,12 @@ from fluvial.stream_apps.views.storage.page_format import KEY_COLUMNS, PageForma
 from fluvial.stream_apps.views.storage.row_streams import Content, DeferredStream
 from fluvial.stream_apps.views.storage.runs import Page, are_few_and_small
 
-# From this size on, a page is only serialized into its file.
+# A page of at least this size is serialized directly into its file, without a copy in memory.
 DEFERRED_BYTES = 1 << 20
 
 
 class NetChanges(NamedTuple):
-    """Consolidated changes that are no page yet. ``content`` is a table, or its Arrow stream."""
+    """Consolidated changes that have not become a page yet. ``content`` is an Arrow table or its Arrow stream."""
 
     format: PageFormat
     content: pa.Table | pa.Buffer
@@ -41,7 +41,7 @@ class NetChanges(NamedTuple):
 
     @classmethod
     def of_sorted(cls, page_format: PageFormat, changes: pa.Table) -> "NetChanges":
-        """Describe a result of `consolidate`."""
+        """Wrap changes that are already consolidated."""
         removals = int(np.count_nonzero(numbers_of(changes, SIGN) == REMOVED))
         return cls(page_format, changes, keys_of(changes), len(changes), removals, page_format.measure(changes))
 
@@ -54,7 +54,7 @@ class NetChanges(NamedTuple):
 
     @classmethod
     def of_difference(cls, page_format: PageFormat, old: pa.Table, new: pa.Table, names: Sequence[str]) -> "NetChanges":
-        """Consolidate the changes of `Store.write_difference`, with only one copy."""
+        """Return the changes that turn the old rows into the new ones, except for rows that agree in id and ``names``."""
         changes = pa.concat_tables([with_sign(old, REMOVED), new])
         flat = flatten_table(changes)
         if not flat or not page_format.flat or flat.schema.header != page_format.flat.header:
@@ -77,7 +77,7 @@ class NetChanges(NamedTuple):
         return cls(page_format, stream, (keys[0], keys[1], keys[2]), len(order), removals, value_bytes)
 
     def merge_with(self, older: Sequence[Page]) -> "NetChanges":
-        """Return the net effect of some pages, and then of these changes."""
+        """Return the net effect of the changes in older pages, followed by these changes."""
         if self.format.flat and isinstance(self.content, pa.Buffer) and are_few_and_small(older):
             streams = [page.find_stream() or page.segment.read() for page in older]
             if flat := self.format.flat.open_streams([*streams, self.content]):

@@ -1,4 +1,4 @@
-"""Finds among many pages those that regions may touch, without a step of Python for each."""
+"""Finds the pages that may overlap some regions, with array operations instead of a Python loop over the pages."""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -26,13 +26,13 @@ class Bounds:
 
     @cached_property
     def hull(self) -> tuple[int, int, int, int]:
-        """The bounds of all together."""
+        """The least and greatest scope, and the least and greatest position, over all entries."""
         scopes = (int(self.least_scopes.min()), int(self.greatest_scopes.max()))
         return *scopes, int(self.least_positions.min()), int(self.greatest_positions.max())
 
 
 class BoundsSearch:
-    """Compares some regions with any number of `Bounds`. It costs nothing until the first."""
+    """Compares some regions with any number of `Bounds`. The regions are only sorted for the first comparison."""
 
     def __init__(self, regions: Regions) -> None:
         self._regions = regions
@@ -44,7 +44,7 @@ class BoundsSearch:
         return np.sort(regions.scopes), np.sort(regions.firsts), np.sort(np.maximum(regions.firsts, regions.lasts))
 
     def select(self, bounds: Bounds) -> list[int]:
-        """Return the ascending numbers of the bounds that include a scope of the regions, and a position."""
+        """Return the ascending indexes of the entries that overlap both the scopes and the positions of the regions."""
         scopes, firsts, lasts = self._sorted_limits
         has_scope = _find_overlaps(scopes, scopes, bounds.least_scopes, bounds.greatest_scopes)
         has_position = _find_overlaps(firsts, lasts, bounds.least_positions, bounds.greatest_positions)
@@ -53,5 +53,8 @@ class BoundsSearch:
 
 
 def _find_overlaps(firsts: I64, lasts: I64, least: I64, greatest: I64) -> Mask:
-    """Return for each pair of bounds whether more ranges begin until its end than have ended before it."""
+    """Return for each pair of bounds whether any range overlaps it. ``firsts`` and ``lasts`` are sorted independently.
+
+    A range overlaps if more ranges begin up to the upper bound than end before the lower bound.
+    """
     return firsts.searchsorted(greatest, "right") > lasts.searchsorted(least)

@@ -1,4 +1,4 @@
-"""The schema of one store, which its stored rows may lack after a change of the declarations."""
+"""The current schema of a store. Pages that were written before a change of the declarations may have another schema."""
 
 from collections.abc import Callable
 
@@ -21,7 +21,7 @@ def match_positions(rows: pa.Table, schema: pa.Schema) -> pa.Table:
 
 
 class PageFormat:
-    """A page is a result of `serialize_rows`."""
+    """The schema of a store's pages, and the function that converts older pages to it. A page is stored as an Arrow stream."""
 
     def __init__(self, schema: pa.Schema, adapt: Adapt) -> None:
         self.schema = schema
@@ -31,7 +31,7 @@ class PageFormat:
         self._variable_columns = find_variable_columns(schema)
 
     def measure(self, rows: pa.Table) -> int:
-        """Return the same as `measure_rows`."""
+        """Return the approximate size of rows in bytes, without searching the schema for columns of variable size again."""
         return measure_rows(rows, self._variable_columns)
 
     def deserialize(self, content: pa.Buffer) -> pa.Table:

@@ -11,13 +11,13 @@ from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup
 from fluvial.stream_apps.views.storage.page_bounds import Bounds
 from fluvial.stream_apps.views.storage.runs import Page
 
-# The details of a stored group are this number of columns, and a compressed int64 table. Each page has a row: 1 if it begins a
-# run, and then its statistics.
+# The details of a stored group are the number of columns, packed by this struct, and a compressed int64 table. That table has a
+# row for each page: 1 if the page begins a run and 0 if not, followed by the page's statistics.
 _COLUMN_COUNT = struct.Struct("<I")
 
 
 class PageGroup:
-    """Immutable. ``run_starts`` has the numbers of the pages that begin a run."""
+    """An immutable sequence of pages. ``run_starts`` has the indexes of the pages that begin a run."""
 
     def __init__(self, pages: tuple[Page, ...], run_starts: tuple[int, ...], state: SegmentGroup | None = None) -> None:
         self.pages = pages
@@ -26,7 +26,7 @@ class PageGroup:
 
     @classmethod
     def restore(cls, state: SegmentGroup, restore_page: Callable[[Immutable, bytes], Page]) -> "PageGroup":
-        """Return the group whose `state` this is. ``restore_page`` takes a segment and its statistics."""
+        """Restore a group from the result of `state`. ``restore_page`` makes a page from a segment and its statistics."""
         [columns] = _COLUMN_COUNT.unpack_from(state.details)
         table = np.empty((len(state.segments), columns), np.int64)
         decompress_block(state.details[_COLUMN_COUNT.size :], table, shuffled=True)

@@ -11,13 +11,13 @@ from fluvial.stream_apps.views.storage.runs import Page, choose_block_rows, comp
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
-# A brief page needs no file if it has at most so many times the size of a small segment.
+# A brief page, which the next writes will replace, needs no file up to this multiple of the size of a small segment.
 BRIEF_PAGE_SCALE = 4
-# If positions are times, a page with so many rows per scope has series.
+# If positions are times, a page with at least this many rows per scope is treated as time series.
 SERIES_ROWS = 4
 # Series compress much better in long blocks.
 SERIES_BLOCK_SCALE = 4
-# With fewer rows in a block, beginning its pages takes longer than compressing their values.
+# With fewer rows in a block, beginning its data pages takes longer than compressing their values.
 SHORT_BLOCK_ROWS = 256
 # A page whose times are less than a day apart is only searched by the events that are late by about its age.
 BRIEF_SPAN_US = 24 * 3_600_000_000
@@ -33,7 +33,11 @@ class PageWriter:
     has_hidden_series: bool
 
     def create_page(self, changes: NetChanges, *, is_brief: bool, is_cold: bool, is_large: bool) -> Page:
-        """Store sorted changes. The next write replaces brief ones, and no batch reads cold ones."""
+        """Store sorted changes as a page.
+
+        A brief page will soon be replaced by a merge. No batch is expected to read a cold page. A large page is sealed if the
+        positions of the store are times.
+        """
         content = changes.as_stream()
         is_brief = is_brief and content.size <= BRIEF_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
         block_rows = self._choose_block_rows(changes, content.size)

@@ -13,7 +13,7 @@ class PairIndex:
     """Numbers the distinct pairs in the order in which they first occur.
 
     Attributes:
-        numbers: that of each row's pair.
+        numbers: for each row, the number of its pair.
         first_rows: the first row of each number.
     """
 
@@ -29,6 +29,6 @@ class PairIndex:
         return rows
 
     def group_rows(self) -> tuple[I64, I64]:
-        """Return the rows by their numbers, equal ones in their order; and where each number begins there, and the last ends."""
+        """Return the row indexes, stably sorted by the number of their pair, and the offsets that delimit the groups."""
         bounds = np.concatenate(([0], np.bincount(self.numbers).cumsum()))
         return distribute_rows(self.numbers, bounds.copy()), bounds

@@ -1,6 +1,6 @@
 """Reads single data pages of a Parquet file with one row group.
 
-pyarrow writes the index of these pages, but can only read whole columns. So the pages that are needed get a new footer, which
+pyarrow writes the index of the data pages, but can only read whole columns. So the pages that are needed get a new footer, which
 makes them a small Parquet file of their own. A leaf is a column of Parquet; a nested column of Arrow may have several.
 """
 
@@ -59,7 +59,7 @@ class Leaf(NamedTuple):
     offset_index: slice
 
     def locate_pages(self, file: bytes) -> tuple[I64, I64]:
-        """Return the bounds of its dictionary, which may be empty, and of its data pages; and the first row of each of these."""
+        """Return the byte bounds of its dictionary, which may be empty, and data pages, and the first row of each data page."""
         reader = ThriftReader(file, self.offset_index.start + 1)
         count, _ = reader.read_list_header()
         varints = decode_varints(file[reader.position : self.offset_index.stop])
@@ -114,7 +114,11 @@ def _describe_leaf(footer: bytes, chunk: Struct, rows: int) -> Leaf:
 
 
 def _count_values(page: bytes) -> int:
-    """Files that were written with the defaults of pyarrow 27 have pages of version 2. Both headers begin with this number."""
+    """Return the number of values in a data page.
+
+    Files that were written with the defaults of pyarrow 27 have pages of version 2. The headers of both versions begin with this
+    number.
+    """
     header = ThriftReader(page).read_struct()
     return int(header[_PAGE_DATA_HEADER if _PAGE_DATA_HEADER in header else _PAGE_DATA_HEADER_V2][_DATA_VALUES])
 

@@ -1,6 +1,6 @@
 """How much one refresh of a node does; the rest waits for the next. This bounds its memory and its time.
 
-All workers must choose the same portions, so these follow from the rows, and never from settings or the machine.
+All workers must choose the same portions, so a portion depends only on the rows, and never on settings or the machine.
 """
 
 from bisect import bisect_left
@@ -18,19 +18,19 @@ ROWS_PER_REFRESH = 400_000
 BYTES_PER_REFRESH = 16 << 20
 # The search for failing rows continues in the next refresh, so that many of them do not stall the worker.
 STATEMENTS_PER_REFRESH = 200
-# A node with more dirty regions postpones none, and keeps only one for each scope.
+# A node with more dirty regions than this postpones none of them, and keeps only one region for each scope.
 MAX_DIRTY_REGIONS = 200_000
 # The memory limit of a view until a mark in its log sets another.
 INITIAL_MEMORY_MB = 1024
 
 
 def count_portion_rows(row_bytes: int) -> int:
-    """Return how many rows of a size a refresh reads or produces."""
+    """Return how many rows of the given size one refresh may read or produce."""
     return min(ROWS_PER_REFRESH, 1 + BYTES_PER_REFRESH // max(row_bytes, 1))
 
 
 def can_grow(row_count: int, size_bytes: int) -> bool:
-    """Return whether some rows are still within a portion if as many are added."""
+    """Return whether a batch would still fit into a portion if its rows and its size were doubled."""
     return 2 * row_count < ROWS_PER_REFRESH and 2 * size_bytes < BYTES_PER_REFRESH
 
 
@@ -40,7 +40,7 @@ def count_changes(stores: Sequence[Store], regions: Regions) -> I64:
 
 
 def split_region(stores: Sequence[Store], region: Regions, rows: int) -> tuple[Regions, Regions]:
-    """Return the start of a single region with about so many stored changes, and the rest."""
+    """Split a single region into a first part with about ``rows`` stored changes, and the rest."""
 
     def cut_at(last: int) -> Regions:
         return Regions(region.scopes, region.firsts, np.array([last], np.int64))
@@ -55,7 +55,7 @@ def split_region(stores: Sequence[Store], region: Regions, rows: int) -> tuple[R
 
 
 def limit_regions(dirty: Regions) -> Regions:
-    """Return merged regions; if they are too many, one for each scope that covers them."""
+    """Return merged regions unchanged, unless there are too many. Then return one region for each scope that covers them."""
     if len(dirty) <= MAX_DIRTY_REGIONS:
         return dirty
     is_first = starts_of(dirty.scopes)
@@ -63,7 +63,10 @@ def limit_regions(dirty: Regions) -> Regions:
 
 
 def cut_portions(parts: Iterable[pa.Table]) -> Iterator[pa.Table]:
-    """Cut rows by their own sizes: rounding depends on the cuts, and the files of a table differ between workers."""
+    """Regroup a sequence of tables into portions, whose ends depend only on the sizes of the rows.
+
+    The rounding of sums depends on these ends, so they must not follow the files of a table, which differ between workers.
+    """
     waiting = None
     for rows in parts:
         waiting = rows if waiting is None else pa.concat_tables([waiting, rows])

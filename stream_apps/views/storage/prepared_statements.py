@@ -44,7 +44,7 @@ class _StateSize(Enum):
 
 
 class _Plan(NamedTuple):
-    """A prepared statement, or none if it has no name."""
+    """The name of a prepared statement, and the state that it keeps. The name is None if the statement cannot be prepared."""
 
     name: str | None = None
     state_size: _StateSize = _StateSize.NONE
@@ -116,5 +116,5 @@ def _estimate_state(operators: set[str]) -> _StateSize:
 
 
 def fetch_table(cursor: Any, statement: str) -> pa.Table:
-    """Run a statement as a relation does. For ``EXECUTE``, the public methods copy the result with a second query."""
+    """Run a statement through DuckDB's private API. For ``EXECUTE``, the public methods copy the result with a second query."""
     return cursor._submit(statement, None, "arrow", RESULT_BATCH_ROWS).arrow_table()

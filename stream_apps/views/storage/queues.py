@@ -13,7 +13,7 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 
 class ChangeQueue:
-    """Batches with the columns ``names``, the oldest first. Most are taken at once; `spill` makes segments of the others."""
+    """A queue of batches with the columns ``names``. Most batches are taken at once; `spill` turns the others into segments."""
 
     def __init__(self, workspace: Workspace, names: list[str]) -> None:
         self._workspace = workspace
@@ -49,7 +49,7 @@ class ChangeQueue:
         return pa.concat_tables(batches)
 
     def spill(self) -> None:
-        """Subject the batches to the limits of memory and disk. Call it at the end of each refresh."""
+        """Turn the waiting batches into segments, which obey the limits of memory and disk. Call it after each refresh."""
         self._batches = deque(
             batch if isinstance(batch, Segment) else Segment(self._workspace, serialize_rows(batch), is_brief=True)
             for batch in self._batches

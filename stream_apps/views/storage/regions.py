@@ -1,4 +1,4 @@
-"""Regions: parts of scopes, as ranges of positions."""
+"""Regions, which say what a lookup reads from a store. A region is a range of positions within one scope."""
 
 from dataclasses import dataclass
 
@@ -27,19 +27,19 @@ class Regions:
 
     @classmethod
     def of_sorted(cls, keys: Keys) -> "Regions":
-        """Return the distinct positions of sorted keys."""
+        """Return one region for each distinct pair of scope and position among sorted keys."""
         scopes, positions, _ = keys
         return cls(scopes, positions, positions)[starts_of(scopes, positions)]
 
     @classmethod
     def of_rows(cls, scopes: I64, positions: I64) -> "Regions":
-        """Return the distinct positions of rows in any order, `merged`."""
+        """Return one region for each distinct pair of scope and position, in ascending order. The rows may have any order."""
         rows = PairIndex(scopes, positions).first_rows
         return cls(scopes, positions, positions)[rows[sort_keys((scopes[rows], positions[rows], rows))]]
 
     @classmethod
     def of_scopes(cls, scopes: I64, first: int = -LAST, last: int = LAST) -> "Regions":
-        """Return the same positions in each of some scopes; by default all."""
+        """Return a region with the same range of positions for each scope. By default, it covers the whole scope."""
         return cls(scopes, np.full(len(scopes), first), np.full(len(scopes), last))
 
     def __len__(self) -> int:
@@ -71,7 +71,7 @@ class Regions:
         return Regions(scopes[is_start], firsts[is_start], lasts[ends_of(is_start)])
 
     def without_overlaps(self) -> "Regions":
-        """Let each of ascending regions begin after the one before it, so that rows which several of them have count once."""
+        """Trim ascending regions so that each begins after the one before. A row in several regions then counts only once."""
         if is_ascending(self.scopes):
             return self
         firsts = self.firsts.copy()

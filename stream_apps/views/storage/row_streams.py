@@ -9,7 +9,7 @@ from fluvial.stream_apps.views.storage.file_format import serialize_rows
 
 
 class DeferredStream:
-    """Stands for the result of `serialize_rows`, which has ``size`` bytes."""
+    """An Arrow stream that has not been serialized yet. ``size`` is the number of bytes that it will have."""
 
     def __init__(self, rows: pa.Table) -> None:
         self.rows = rows.combine_chunks()

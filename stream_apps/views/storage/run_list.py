@@ -1,7 +1,7 @@
 """Which runs and pages a store has, and their form in a checkpoint.
 
-The recent runs are a plain list, and a checkpoint has each of their pages by itself. Most stores have no others. Beyond a few
-hundred pages, the older runs move into `sections`. No list is ever changed in place, so forks share all of them.
+The recent runs are a plain list, and a checkpoint lists each of their pages separately. Most stores have no other runs. Beyond a
+few hundred pages, the older runs move into `sections`. No list is ever changed in place, so forks share all of them.
 """
 
 import copy
@@ -29,18 +29,18 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # The array with the statistics of the recent pages. If a checkpoint lacks it, they are computed.
 STATISTICS = "statistics"
-# Followed by a number, it names a group of older pages.
+# In a checkpoint, a group of older pages is named by this prefix and a number.
 GROUP = "group"
-# So many recent pages stay when the others move into sections, because the next writes merge them.
+# This many recent pages stay when the others move into sections, because the next writes merge them.
 NEWEST_PAGES = 128
-# From so many pages on, searching the bounds of a run is cheaper than visiting each.
+# From this many pages on, searching the bounds of a run is cheaper than visiting each page.
 LONG_RUN_PAGES = 16
 
 _NO_SECTIONS = SectionList()
 
 
 class _JoinedSequence[T](Sequence[T]):
-    """So many older items, which are looked up on demand, and then the recent ones."""
+    """A sequence of ``older_count`` items that are looked up on demand, followed by the recent items."""
 
     def __init__(self, older_count: int, find_older: Callable[[int], T], recent: Sequence[T]) -> None:
         self._older_count = older_count
@@ -68,8 +68,8 @@ class RunList:
     """The runs of one store. Each change replaces both attributes.
 
     Attributes:
-        runs: the oldest first.
-        totals: item n covers the first n runs.
+        runs: all runs, the oldest first.
+        totals: cumulative sums. Item n covers the first n runs.
     """
 
     runs: Sequence[Run]
@@ -81,7 +81,7 @@ class RunList:
         self._assign(_NO_SECTIONS, [])
 
     def _assign(self, older: SectionList, recent: list[Run], known_totals: Sequence[RunTotals] = ()) -> None:
-        """Take over all runs. ``known_totals`` are the first items of `_recent_totals`, as far as these stay."""
+        """Replace all runs. ``known_totals`` are the first items of `_recent_totals` that are still valid."""
         totals = list(known_totals or [older.totals])
         totals[-1:] = accumulate(recent[len(totals) - 1 :], RunTotals.add, initial=totals[-1])
         if totals[-1].pages - older.totals.pages >= sections.GROUP_PAGES + NEWEST_PAGES:
@@ -97,7 +97,7 @@ class RunList:
 
     @property
     def inline_bytes(self) -> int:
-        """The size of the segments that `state` has as arrays. Those of groups get files, however small they are."""
+        """The size of the segments that `state` includes as arrays. The segments of groups get files, however small they are."""
         return sum(page.segment.size_bytes for page in list_pages(self._recent) if page.segment.is_small)
 
     def replace_runs(self, first: int, end: int, runs: Sequence[Run]) -> None:
@@ -138,7 +138,7 @@ class RunList:
         ]
 
     def find_runs_before(self, position: int) -> list[int]:
-        """Return the ascending numbers of the runs that have earlier positions."""
+        """Return the ascending indexes of the runs that have rows before a position."""
         candidates: list[tuple[int, Run]] = []
         for section, first_run in zip(self._older.sections, self._older.first_runs, strict=False):
             if section.least_position < position:
@@ -147,7 +147,7 @@ class RunList:
         return [number for number, run in candidates if run.least_position < position]
 
     def rewrite_runs(self, rewrite: Callable[[Run], list[Page]], end_position: float = inf) -> None:
-        """Give the runs with positions before an end other pages. Those without any are dropped."""
+        """Replace the pages of each run that has rows before ``end_position``. A run that is left without pages is dropped."""
 
         def rewrite_all(runs: Sequence[Run]) -> list[Run]:
             new_runs = []
@@ -167,7 +167,7 @@ class RunList:
         self._assign(self._older.rebuild(parts), rewrite_all(self._recent))
 
     def replace_pages(self, replace_page: Callable[[Page], list[Page]], end_position: float = inf) -> None:
-        """Replace each page with any number of others, in the runs with positions before an end."""
+        """Replace each page with any number of others, in the runs that have rows before ``end_position``."""
 
         def rewrite(run: Run) -> list[Page]:
             # Where pages overlap, their order can change.

@@ -26,17 +26,18 @@ Key = tuple[int, ...]
 # The first key, and the one after the last. None is no limit.
 KeyRange = tuple[Key | None, Key | None]
 
-# If positions are times, a slot has about a minute, and the slots repeat after three days.
+# A page records its positions in a bitmap of slots. If positions are times, a slot has about a minute, and the slots repeat after
+# three days.
 _SLOT_BITS = 26
 _SLOTS = 4096
 _KEY = struct.Struct("<3q")
 _STATISTICS = struct.Struct(f"<5q{_KEY.size}s{_KEY.size}s{_SLOTS // 8}s")
 SORT_COLUMNS = (SCOPE, POSITION, ID)
-# A page that is looked up gets a copy in memory if it has at most so many times the size of a small segment.
+# A page that is looked up gets a copy in memory, up to this multiple of the size of a small segment.
 COPIED_PAGE_SCALE = 8
 # Smaller pages have no blocks. Lookups decode them whole, and mostly keep them in memory.
 MIN_BLOCKED_BYTES = 512 << 10
-# A block has about so many decoded bytes. Each costs some 50 bytes per column in the file.
+# The approximate decoded size of a block. Each block costs some 50 bytes per column in the file.
 BLOCK_BYTES = 24 << 10
 # About what Arrow's and NumPy's objects take for each column of an open page.
 _OPEN_COLUMN_BYTES = 640
@@ -45,7 +46,7 @@ _FEW_PAGES_BYTES = 768 << 10
 
 
 class PositionBounds(NamedTuple):
-    """Which positions some ranges may have. ``slots`` are those of `find_slots`."""
+    """The least and greatest position of some ranges, and the bitmap of their slots, which `find_slots` explains."""
 
     least: int
     greatest: int
@@ -66,7 +67,7 @@ class _Statistics(NamedTuple):
 
 
 def compute_statistics(keys: Keys, removals: int, value_bytes: int) -> bytes:
-    """Return what a `Page` knows about its rows."""
+    """Return the packed `_Statistics` of a page with these sorted keys."""
     scopes, positions, ids = keys
     extent = find_extent(positions, positions)
     first_key = _KEY.pack(scopes[0], positions[0], ids[0])
@@ -77,7 +78,7 @@ def compute_statistics(keys: Keys, removals: int, value_bytes: int) -> bytes:
 
 
 def choose_block_rows(rows: int, size_bytes: int) -> int | None:
-    """Return the rows of each block of a page; None if it gets no blocks."""
+    """Return the number of rows in each block of a page, or None if the page is too small for blocks."""
     if size_bytes <= MIN_BLOCKED_BYTES:
         return None
     # Parquet encodes differences in groups whose size is a power of two.
@@ -102,7 +103,7 @@ class Page:
         self.greatest_position = fields.greatest_position
         self.first_key: Key = _KEY.unpack(fields.first_key)
         self.last_key: Key = _KEY.unpack(fields.last_key)
-        # The least and the greatest value of each column by which an expiry has read it.
+        # The least and the greatest value in each column that an expiry has used as the time.
         self.known_times: dict[str, tuple[int, int]] = {}
         self.slots = int.from_bytes(fields.slots, "little")
         self._may_have_blocks = segment.size_bytes > MIN_BLOCKED_BYTES and not segment.is_in_memory
@@ -126,7 +127,7 @@ class Page:
         return self.segment.read() if self.segment.is_in_memory else self._open_stream
 
     def find_decoded(self) -> SortedRows | None:
-        """Return its rows if they can be searched at once."""
+        """Return its rows if they are open in memory or in a decoded file, so that a search needs no decoding."""
         if self._open_rows is not None:
             return self._open_rows
         return self.segment.find_mapped() if self._may_have_blocks or not self._is_worth_copying else None
@@ -155,7 +156,7 @@ class Page:
         return changes
 
     def look_up(self, regions: Regions, span: slice, edges: RegionLimits) -> SortedRows | None:
-        """Return rows that include the edges of a span of regions, or None if its index shows that it has none."""
+        """Return rows that cover ``regions[span]`` as far as ``edges`` asks, or None if the block index rules out any."""
         if (rows := self.find_decoded()) is not None:
             return rows
         if self._may_have_blocks:
@@ -165,7 +166,7 @@ class Page:
         return self.decode()
 
     def count_in_blocks(self, regions: Regions) -> I64 | None:
-        """Return how many rows it has of each region; None if it must be decoded for that."""
+        """Return how many rows it has in each region, or None if it would have to be decoded whole to tell."""
         if self._may_have_blocks:
             counts = np.zeros(len(regions), np.int64)
             is_near = self._may_have(regions)
@@ -197,7 +198,7 @@ def find_slots(firsts: I64, lasts: I64) -> int:
 
 
 def find_extent(firsts: I64, lasts: I64) -> PositionBounds:
-    """Return the extent of at least one range of positions."""
+    """Return the bounds and the slots of some ranges of positions. There must be at least one range."""
     bitmap = np.zeros(_SLOTS // 8, np.uint8)
     least, greatest, width = mark_slots(read_only(firsts), read_only(lasts), _SLOT_BITS, bitmap)
     if width >= _SLOTS:

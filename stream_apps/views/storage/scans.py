@@ -16,7 +16,7 @@ LEAST_ID = -(1 << 63)
 
 
 def scan_pages(pages: Sequence[Page], keys: KeyRange, part_bytes: int, empty: pa.Table) -> Iterator[pa.Table]:
-    """Yield the net changes of a range in their order, in parts of about so many bytes."""
+    """Yield the net changes of a range of keys in their order, in parts of about ``part_bytes``."""
     pages = [page for page in pages if page.overlaps(keys)]
     for part in divide_keys(pages, part_bytes, keys):
         if len(rows := merge_range(pages, part, empty)):
@@ -26,7 +26,10 @@ def scan_pages(pages: Sequence[Page], keys: KeyRange, part_bytes: int, empty: pa
 def read_first_rows(
     pages: Sequence[Page], region: Regions, start: Key, count: int, part_bytes: int, empty: pa.Table
 ) -> tuple[pa.Table, Key]:
-    """See `Store.read_page`."""
+    """Return up to ``count`` rows of a single region, beginning at the key ``start``, and the key of the row after them.
+
+    An empty ``start`` means the beginning of the region. An empty key is returned at its end.
+    """
     [[scope], [first], [last]] = region.as_array().tolist()
     begin = start or (scope, first, LEAST_ID)
     rest = Regions(region.scopes, np.array([begin[1]]), region.lasts)
@@ -47,7 +50,7 @@ def read_first_rows(
 
 
 def divide_keys(pages: Sequence[Page], part_bytes: int, keys: KeyRange = (None, None)) -> list[KeyRange]:
-    """Divide a range into parts of which some pages have about so many bytes, by a sample."""
+    """Divide a range of keys into parts, in each of which the pages have about ``part_bytes``. It uses a sample of their keys."""
     begin, end = keys
     if sum(page.segment.size_bytes for page in pages) <= part_bytes:
         return [keys]

@@ -16,12 +16,12 @@ from fluvial.stream_apps.views.storage.page_bounds import Bounds, BoundsSearch
 from fluvial.stream_apps.views.storage.page_groups import PageGroup
 from fluvial.stream_apps.views.storage.runs import Page
 
-# A checkpoint visits each group, and each page that is in none. With 100,000 files, both are a few hundred.
+# A checkpoint visits each group, and each page outside the groups. With 100,000 files, there are a few hundred of each.
 GROUP_PAGES = 512
 
 
 class Run:
-    """Its sizes do not depend on where it is cut. Its pages are in the order of their last keys."""
+    """A sorted run of changes, as pages in the order of their last keys. Its sizes do not depend on how it is cut into pages."""
 
     def __init__(self, pages: Sequence[Page]) -> None:
         self.pages = pages
@@ -47,7 +47,7 @@ class RunTotals(NamedTuple):
     greatest_position: int = -(1 << 63)
 
     def add(self, run: Run) -> "RunTotals":
-        """Return the totals through the next run."""
+        """Return the totals that also include the next run."""
         return RunTotals(
             self.rows + run.rows,
             self.removals + run.removals,
@@ -58,7 +58,7 @@ class RunTotals(NamedTuple):
         )
 
     def combine(self, other: "RunTotals") -> "RunTotals":
-        """Return the totals of the runs of both."""
+        """Return the sum of these totals and those of other runs."""
         return RunTotals(
             self.rows + other.rows,
             self.removals + other.removals,
@@ -79,23 +79,23 @@ class RunSection:
         self.least_position = min(run.least_position for run in runs)
 
     @classmethod
-    def of_runs(cls, runs: Sequence[Run], former_groups: Mapping[Page, PageGroup]) -> "RunSection":
-        """Return a new section. A long run keeps those of the former groups that still fit; they are by first page."""
+    def of_runs(cls, runs: Sequence[Run], old_groups: Mapping[Page, PageGroup]) -> "RunSection":
+        """Return a new section. A long run reuses the old groups that still fit. ``old_groups`` has them by their first page."""
         pages = tuple(list_pages(runs))
         if len(runs) == 1:
-            return cls(runs, _group_run(pages, former_groups))
+            return cls(runs, _group_run(pages, old_groups))
         run_starts = accumulate((len(run.pages) for run in runs[:-1]), initial=0)
         return cls(runs, [PageGroup(pages, tuple(run_starts))])
 
     @classmethod
     def of_groups(cls, groups: Sequence[PageGroup]) -> "RunSection":
-        """Return the section that has had these groups."""
+        """Restore a section from its groups."""
         pages = [page for group in groups for page in group.pages]
         return cls([Run(pages[first:end]) for first, end in pairwise([*groups[0].run_starts, len(pages)])], groups)
 
 
 class SectionList:
-    """Immutable. Item n of ``first_runs`` is the number of runs before section n."""
+    """An immutable list of sections. Item n of ``first_runs`` is the number of runs before section n."""
 
     def __init__(self, sections: Sequence[RunSection] = ()) -> None:
         self.sections = sections
@@ -107,7 +107,7 @@ class SectionList:
 
     @classmethod
     def of_groups(cls, groups: Sequence[PageGroup]) -> "SectionList":
-        """Return the list that has had these groups."""
+        """Restore a list of sections from the groups of all of them."""
         starts = [number for number, group in enumerate(groups) if group.run_starts]
         return cls([RunSection.of_groups(groups[first:end]) for first, end in pairwise([*starts, len(groups)])])
 
@@ -117,7 +117,7 @@ class SectionList:
         return self.sections[section].runs[offset]
 
     def sum_runs_before(self, number: int) -> RunTotals:
-        """Return the totals of the runs before one."""
+        """Return the totals of all runs before the run with this number."""
         section, offset = self._locate(number)
         return reduce(RunTotals.add, self.sections[section].runs[:offset], self._totals_before[section])
 
@@ -143,7 +143,7 @@ class SectionList:
         return self.rebuild([*self.sections[:first_section], *new_runs, *self.sections[end_section:]])
 
     def rebuild(self, parts: Iterable[RunSection | Run]) -> "SectionList":
-        """Return the list of some of its sections and other runs. Neighbours that fit into one group are united."""
+        """Return a new list that consists of existing sections and single runs. Neighbours that fit into one group are united."""
         batches: list[list[RunSection | Run]] = []
         room = 0
         for part in parts:
@@ -153,8 +153,8 @@ class SectionList:
                 room = GROUP_PAGES
             batches[-1].append(part)
             room -= page_count
-        former_groups = {group.pages[0]: group for group in self.groups}
-        return SectionList([_unite(batch, former_groups) for batch in batches])
+        old_groups = {group.pages[0]: group for group in self.groups}
+        return SectionList([_unite(batch, old_groups) for batch in batches])
 
 
 def list_pages(runs: Iterable[Run]) -> list[Page]:
@@ -162,19 +162,19 @@ def list_pages(runs: Iterable[Run]) -> list[Page]:
     return [page for run in runs for page in run.pages]
 
 
-def _unite(parts: Sequence[RunSection | Run], former_groups: Mapping[Page, PageGroup]) -> RunSection:
+def _unite(parts: Sequence[RunSection | Run], old_groups: Mapping[Page, PageGroup]) -> RunSection:
     if len(parts) == 1 and isinstance(parts[0], RunSection):
         return parts[0]
     runs = chain.from_iterable([part] if isinstance(part, Run) else part.runs for part in parts)
-    return RunSection.of_runs(list(runs), former_groups)
+    return RunSection.of_runs(list(runs), old_groups)
 
 
-def _group_run(pages: tuple[Page, ...], former_groups: Mapping[Page, PageGroup]) -> list[PageGroup]:
+def _group_run(pages: tuple[Page, ...], old_groups: Mapping[Page, PageGroup]) -> list[PageGroup]:
     def list_starts(first: int) -> tuple[int, ...]:
         return () if first else (0,)
 
-    def find_former(first: int) -> PageGroup | None:
-        group = former_groups.get(pages[first])
+    def find_reusable(first: int) -> PageGroup | None:
+        group = old_groups.get(pages[first])
         # If small groups stayed, a growing run would get one for each page.
         if group is None or 2 * len(group.pages) <= GROUP_PAGES or group.run_starts != list_starts(first):
             return None
@@ -183,10 +183,10 @@ def _group_run(pages: tuple[Page, ...], former_groups: Mapping[Page, PageGroup])
     groups = []
     first = 0
     while first < len(pages):
-        group = find_former(first)
+        group = find_reusable(first)
         if group is None:
             limit = min(first + GROUP_PAGES, len(pages))
-            end = next(filter(find_former, range(first + 1, limit)), limit)
+            end = next(filter(find_reusable, range(first + 1, limit)), limit)
             group = PageGroup(pages[first:end], list_starts(first))
         groups.append(group)
         first += len(group.pages)

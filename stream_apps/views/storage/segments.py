@@ -24,7 +24,7 @@ MOST_BYTES_IN_MEMORY = 64 << 10
 
 
 class Segment(Immutable):
-    """Its local copies are deleted with this object. Small and short-lived ones stay in memory if there is room."""
+    """Immutable rows. Small and short-lived segments stay in memory if there is room. Local files go with the object."""
 
     def __init__(
         self,
@@ -36,9 +36,10 @@ class Segment(Immutable):
         is_sealed: bool = False,
         block_rows: int | None = None,
     ) -> None:
-        """``content`` is an Arrow stream, or a file that is not read yet. No batch is expected to read a cold one.
+        """Create a segment from an Arrow stream, or from an uploaded file, which is only read when it is needed.
 
-        A sealed one will not be merged. ``block_rows`` is for sorted rows in which keys are looked up; see `block_index`.
+        A brief segment will soon be replaced. No batch is expected to read a cold one, and a sealed one will not be merged. With
+        ``block_rows``, the rows must be sorted, and the compressed file gets an index for lookups (`block_index`).
         """
         self._cache = workspace.cache
         self.resident_memory = workspace.resident_memory
@@ -72,7 +73,7 @@ class Segment(Immutable):
 
     @classmethod
     def of_state(cls, workspace: Workspace, state: NDArray[Any] | Immutable) -> "Segment":
-        """Return the segment whose `state` this is."""
+        """Restore a segment from the result of `state`."""
         if isinstance(state, Segment):
             return state
         if not isinstance(state, Immutable):
@@ -94,7 +95,7 @@ class Segment(Immutable):
 
     @cached_property
     def blocks(self) -> BlockReader:
-        """Reads parts of its compressed file. It must not be in memory."""
+        """A reader for single blocks of its compressed file. The segment must not be in memory."""
         return BlockReader(self._cache, self._entry, self.size_bytes)
 
     def state(self) -> NDArray[np.uint8] | Immutable:
@@ -111,11 +112,11 @@ class Segment(Immutable):
 
     @cached_property
     def _rows_in_memory(self) -> pa.Table:
-        """Each view opens a shared batch of a backlog several times."""
+        """The parsed rows, which are kept because each view opens a shared batch of a backlog several times."""
         return deserialize_rows(self.read())
 
     def open_once(self, columns: Collection[str] | None = None) -> pa.Table:
-        """Return its rows, or those of some columns that it has, and add nothing to the cache."""
+        """Return its rows without adding anything to the cache. With ``columns``, return only the named columns that exist."""
         return decompress_rows(self._content or self._cache.read_any(self._entry), columns)
 
     def promote(self) -> None:
@@ -123,14 +124,14 @@ class Segment(Immutable):
         self._cache.promote(self._entry)
 
     def demote(self) -> None:
-        """Undo `promote`."""
+        """Note that its last rows were read, so that the cache need no longer protect its decoded copy."""
         self._cache.demote(self._entry)
 
     def read(self) -> pa.Buffer:
         return self._content or self._cache.read_decoded(self._entry)
 
     def read_for_lookup(self) -> pa.Buffer:
-        """Like `read`, but a copy that is decoded for this stays until other lookups need its room."""
+        """Return its Arrow stream. A copy that is decoded for this call stays cached until other lookups need its room."""
         return self._content or self._cache.read_for_lookup(self._entry)
 
     def find_mapped(self) -> SortedRows | None:

@@ -19,9 +19,9 @@ from fluvial.stream_apps.worker.isolation.stopwatch import interruptible
 
 log = logging.getLogger(__name__)
 
-# A session keeps one plan for so many bytes of its database's limit. A plan takes a small part of them.
+# A session keeps one plan for each such share of its database's memory limit. A plan takes only a small part of the share.
 DATABASE_BYTES_PER_PLAN = 384 << 10
-# Without a wider row in its input, the number of a statement's rows bounds the size of its result, unless it collects values.
+# If no input row is wider than this, the row count of a result bounds its size, unless the statement collects values.
 WIDE_ROW_BYTES = 512
 _PLACEHOLDER = re.compile(r"FROM __rows(\d+)")
 _COLLECTING = re.compile(r'\b(list|array_agg|string_agg|group_concat|listagg|histogram)"?\(')
@@ -74,7 +74,7 @@ class DuckDBSession:
     def run(
         self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: StatementLimits
     ) -> pa.Table:
-        """Like `Workspace.run`, but raise DuckDB's own errors."""
+        """Return the result of a query over ``__input0``, ``__input1`` and so on. Errors of DuckDB are raised unchanged."""
         with interruptible(self._cursor.interrupt):
             return self._run(query, inputs, types, limits)
 
@@ -103,7 +103,10 @@ class DuckDBSession:
     def _complete(
         self, template: str, sources: tuple[_Source, ...], inputs: Sequence[pa.Table], limits: StatementLimits
     ) -> str:
-        """Return a statement with its meters and sources. Sources have random names, so metering is cached without them."""
+        """Return the final text of a statement, with its sources, and with the calls that measure large values if it needs any.
+
+        Sources have random names, so the metered statement is cached without them.
+        """
         statement = self._insert_sources(template, sources)
         metered = self._insert_sources(_meter_as_needed(template, inputs, limits), sources)
         if metered == statement and not _can_have_large_result(statement, inputs, limits):
@@ -129,7 +132,7 @@ class DuckDBSession:
 
 
 def _write_template(query: str, sources: Sequence[_Source], sql_types: Sequence[str]) -> str:
-    """Return a query with the definitions of its inputs. ``sql_types`` are those of all their columns."""
+    """Return a query with the definitions of its inputs. ``sql_types`` has the type of each column of each input."""
     remaining_types = iter(sql_types)
     tables = []
     for number, source in enumerate(sources):
@@ -146,7 +149,10 @@ def _insert_sources(template: str, sources: Sequence[_Source]) -> str:
 
 
 def _meter_as_needed(statement: str, inputs: Sequence[pa.Table], limits: StatementLimits) -> str:
-    """Concatenations are common and usually small, so they are only metered if they could exceed the limits."""
+    """Return a statement with calls that measure the values which it builds, so that the memory limits apply.
+
+    Concatenations are common and usually small, so they are only metered if they could exceed the limits.
+    """
     metered = statement
     with suppress(duckdb.ParserException):  # too deep for a syntax tree
         metered = meter_query(statement)
@@ -158,7 +164,8 @@ def _meter_as_needed(statement: str, inputs: Sequence[pa.Table], limits: Stateme
 
 
 def _bind(cursor: Any, statement: str, metered: str, measured_columns: tuple[str, ...]) -> _BoundStatement:
-    # Metering nests expressions more deeply. That must not make a valid view lose its rows, so it gets as much as DuckDB accepts.
+    # Metering nests expressions more deeply. That must not make a valid view lose its rows, so a statement gets only as much
+    # metering as DuckDB accepts.
     with suppress(*BINDING_ERRORS):
         return _describe(cursor, meter_result(metered, measured_columns) if measured_columns else metered)
     with suppress(*BINDING_ERRORS):

@@ -13,7 +13,7 @@ def _do_nothing() -> None:
 
 
 class SortedRows:
-    """At least one stored change, in the order of the keys and with the stored schema.
+    """Stored changes in the order of their keys, with the schema in which they were stored. There is at least one.
 
     Attributes:
         release: must be called after each use. The parts of a mapped file that were read count as memory until then.
@@ -29,6 +29,6 @@ class SortedRows:
         self.release = release
 
     def keep_resident(self, reserve: Callable[[int, object], bool]) -> None:
-        """Stop releasing a mapped file if a budget has room for it. Each lookup would cause page faults in every column."""
+        """Keep a mapped file resident if the budget has room for it. Otherwise each lookup causes page faults in every column."""
         if self.release is not _do_nothing and reserve(self.size_bytes, self):
             self.release = _do_nothing

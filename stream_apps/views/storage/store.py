@@ -2,7 +2,7 @@
 
 Each write is a sorted *run* of changes. A read finds its regions in every run by binary search, and consolidates what it finds.
 Runs of similar size are merged, so their number grows with the logarithm of the rows. If positions are times, large runs are
-left as they are instead: most reads skip them by their range of positions. The same holds for scopes that keep growing.
+left as they are instead (sealed): most reads skip them by their range of positions. The same holds for scopes that keep growing.
 """
 
 import copy
@@ -37,15 +37,15 @@ from fluvial.stream_apps.worker.operators.protocol import Arrays
 from fluvial.stream_apps.worker.spare_thread import run_jobs
 
 SEGMENT_BYTES = 8 << 20
-# A run is merged with the newer ones when these have so many times its rows, or when all are small.
+# A run is merged with the newer runs when they have this multiple of its rows, or when all are small.
 MERGE_FACTOR = 3
 SMALL_ROWS = 1_000
 LARGE_BYTES = 1 << 20
 # A run of this size is left as it is if positions are times, unless a tenth of it are removals.
 SEALED_ROWS = 32_000
-# One write merges about so much. Larger merges are spread over several, because a rebalance waits for each.
+# One write merges about this many bytes. A larger merge is spread over several writes, because a rebalance waits for each.
 MERGE_STEP_BYTES = 128 << 20
-# However small the cache is, one pass merges so many runs.
+# However small the cache is, one pass merges at least this many runs.
 MIN_FAN_IN = 8
 # The results of small merges get no files while segments use less than this share of their memory.
 MERGED_MEMORY_SHARE = 0.25
@@ -55,7 +55,7 @@ ALL_POSITIONS = range(-(1 << 63), 1 << 63)
 
 @dataclass(frozen=True, slots=True)
 class MergePolicy:
-    """Weighs copying runs against searching more of them.
+    """Decides when a store merges its runs, which trades the cost of copying runs against that of searching more of them.
 
     Attributes:
         large_merge_factor: replaces `MERGE_FACTOR` for runs of `LARGE_BYTES`.
@@ -87,7 +87,7 @@ class MergePolicy:
         return replace(self, has_ordered_scopes=access.leading is not None)
 
     def is_large(self, rows: int, value_bytes: int) -> bool:
-        """Return whether a run has the size to be sealed."""
+        """Return whether a run is large enough to be sealed."""
         return rows >= self.sealed_scale * SEALED_ROWS or value_bytes >= self.sealed_bytes
 
 
@@ -96,7 +96,7 @@ _BALANCED = MergePolicy()
 WIDE_ROWS = MergePolicy(large_merge_factor=24)
 # All groups of a long window have one position, so each change would search all of its sealed runs.
 FREQUENT_LOOKUPS = MergePolicy(sealed_scale=16)
-# For changes that only wait. Their removals are those of rows elsewhere, so no merge would get rid of them.
+# For changes that only wait to be read. Their removals refer to rows elsewhere, so no merge would get rid of them.
 READ_ONCE = MergePolicy(large_merge_factor=96, max_removed_share=1.0, extends_runs=True)
 
 
@@ -110,7 +110,7 @@ class _StoredMerge(NamedTuple):
 
 @dataclass(slots=True)
 class _Merge:
-    """Replaces the runs ``first`` to ``end`` − 1 after so many steps. Until then, reads and checkpoints use those."""
+    """A merge that replaces the runs ``first`` to ``end`` − 1 after ``steps`` more steps. Until then, reads use the old runs."""
 
     first: int
     end: int
@@ -181,7 +181,7 @@ class Store:
         return self._list.totals[-1].value_bytes // max(self._list.totals[-1].rows, 1)
 
     def expect_sorted_writes(self) -> None:
-        """Turn `MergePolicy.extends_runs` on."""
+        """Append large sorted writes to the newest run from now on, if they follow all its keys (`MergePolicy.extends_runs`)."""
         self._policy = replace(self._policy, extends_runs=True)
 
     def write(self, changes: pa.Table) -> pa.Table:
@@ -191,7 +191,7 @@ class Store:
         return self._apply(NetChanges.of_unsorted(self._format, changes)) if len(changes) else changes
 
     def write_difference(self, old: pa.Table, new: pa.Table, compared: Sequence[str]) -> pa.Table:
-        """Like `write`, for the changes that turn old rows into new ones. Rows that agree in id and ``compared`` stay."""
+        """Replace old rows with new ones, and return the changes. Rows that agree in id and the ``compared`` columns stay."""
         return self._apply(NetChanges.of_difference(self._format, old, new, compared)) if len(old) else self.write(new)
 
     def _apply(self, net_changes: NetChanges) -> pa.Table:
@@ -215,11 +215,11 @@ class Store:
         return lookups.count_changes(self._list.find_pages(regions), regions)
 
     def shorten(self, regions: Regions, changes: int, direction: int) -> Regions:
-        """Cut each region after about so many stored changes from its start (``direction`` 1) or its end (−1)."""
+        """Cut each region after about ``changes`` stored changes, counted from its start (``direction`` 1) or its end (−1)."""
         return lookups.shorten_regions(self._list.find_pages(regions), regions, changes, direction)
 
     def scan(self, keys: KeyRange = (None, None)) -> Iterator[pa.Table]:
-        """Yield the rows in their order, in parts of about a segment. No output may depend on where these end."""
+        """Yield the rows in their order, in parts of about a segment. No output may depend on where the parts end."""
         runs = self._limit_fan_in(self._list.runs) if keys == (None, None) else self._list.runs
         yield from scan_pages(list_pages(runs), keys, SEGMENT_BYTES, self.empty)
 
@@ -232,7 +232,7 @@ class Store:
         return changes
 
     def read_in_parts(self, region: Regions, part_rows: int) -> Iterator[pa.Table]:
-        """Yield the rows of a single region, exactly so many at a time. The last part has the rest, and may be empty."""
+        """Yield the rows of a single region, exactly ``part_rows`` at a time. The last part has the rest, and may be empty."""
         [[scope], [first], [last]] = region.as_array().tolist()
         rest = self.empty
         for rows in self.scan(((scope, first, LEAST_ID), (scope, last + 1, LEAST_ID))):
@@ -243,7 +243,10 @@ class Store:
         yield rest.combine_chunks()
 
     def read_page(self, region: Regions, start: Key, count: int) -> tuple[pa.Table, Key]:
-        """Return so many rows of a single region from a key on, and the key of the next. An empty key is either end."""
+        """Return up to ``count`` rows of a single region, beginning at the key ``start``, and the key of the row after them.
+
+        An empty ``start`` means the beginning of the region. An empty key is returned at its end.
+        """
         return read_first_rows(self._list.find_pages(region), region, start, count, SEGMENT_BYTES, self.empty)
 
     def compact(self) -> None:
@@ -257,7 +260,7 @@ class Store:
             self.compact()
 
     def cut_out(self, select: Callable[[pa.Table], Mask], positions: range = ALL_POSITIONS) -> pa.Table:
-        """Rewrite the segments that have selected rows without them, and return these. The store must have no removals."""
+        """Remove the selected rows by rewriting their segments, and return them. The store must have no removals."""
         selected = [self.empty]
 
         def collect(rows: pa.Table) -> Mask:
@@ -269,7 +272,7 @@ class Store:
         return pa.concat_tables(selected)
 
     def drop_rows(self, select: Callable[[pa.Table], Mask], positions: range = ALL_POSITIONS) -> None:
-        """Forget stored changes. Those of one key must be selected together, and all must have one of the positions."""
+        """Forget the selected changes. All changes of a key must be selected together, and must lie within ``positions``."""
 
         def filter_page(page: Page) -> list[Page]:
             may_have_rows = page.greatest_position >= positions.start and page.least_position < positions.stop
@@ -279,20 +282,23 @@ class Store:
         self._long_merge = None
 
     def drop_before(self, position: int) -> None:
-        """Forget the changes with earlier positions. It only reads the segments that also have others."""
+        """Forget the changes before a position. Only the segments that span this position are read."""
         self._list.drop_before(
             position, partial(self._filter_page, select=lambda rows: numbers_of(rows, POSITION) < position)
         )
         self._long_merge = None
 
     def drop_expired(self, expiry: Expiry) -> None:
-        """Like `drop_rows`, for a horizon that keeps moving. Afterwards, the pages of a run may overlap; see `age_layers`."""
+        """Forget expired changes, in a way that stays cheap for a horizon that keeps moving.
+
+        Afterwards, the pages of a run may overlap, as `age_layers` explains.
+        """
         expire = partial(expire_run, expiry=expiry, columns=self._format.names, cut=self._cut)
         self._list.rewrite_runs(expire, expiry.end_position)
         self._long_merge = None
 
     def find_runs_before(self, position: int) -> list[int]:
-        """Return the ascending numbers of the runs that have earlier positions."""
+        """Return the ascending indexes of the runs that have rows before a position."""
         return self._list.find_runs_before(position)
 
     def _filter_page(self, page: Page, select: Callable[[pa.Table], Mask]) -> list[Page]:
@@ -318,7 +324,7 @@ class Store:
         self._long_merge = None
 
     def count_sealed_runs(self, rows: pa.Table) -> int:
-        """Return how many runs of the size to be sealed some rows can fill."""
+        """Return how many runs these rows can fill, if each run must be large enough to be sealed."""
         by_rows = len(rows) // (self._policy.sealed_scale * SEALED_ROWS)
         return max(by_rows, int(self._format.measure(rows) / self._policy.sealed_bytes))
 
@@ -340,7 +346,7 @@ class Store:
         state = self._list.state()
         if (merge := self._long_merge) is not None:
             state["merge"] = np.array(_StoredMerge(merge.first, merge.end, merge.steps), np.int64)
-            # A restored merge begins again. But the cache can only evict these once a checkpoint has uploaded them.
+            # A restored merge begins again. But the cache can only evict its finished files once a checkpoint has uploaded them.
             files = [page.segment for page in merge.merged if not page.segment.is_small]
             state |= {f"merged{number}": segment for number, segment in enumerate(files)}
         return state
@@ -369,7 +375,7 @@ class Store:
         return self._writer.create_page(changes, is_brief=is_brief, is_cold=is_cold, is_large=is_large)
 
     def _limit_fan_in(self, runs: Sequence[Run]) -> Sequence[Run]:
-        """Return runs with the same changes, of which the cache can hold a page each, by merging neighbours.
+        """Merge neighbouring runs until the cache can hold one page of each, and return the resulting runs.
 
         One pass over more runs would decode every page again for every range of keys.
         """

@@ -21,7 +21,7 @@ BINARY = 8
 LIST = 9
 STRUCT = 12
 END = b"\0"
-# From this length on, it follows the header of a list.
+# A list of at least this length stores its length after its header, instead of inside it.
 _LONG_LIST = 15
 
 

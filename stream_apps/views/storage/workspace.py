@@ -35,9 +35,9 @@ class Workspace:
     """Thread-safe.
 
     Attributes:
-        memory_bytes: the limit. DuckDB gets three eighths, segments and the indexes of files a sixteenth each, and open pages
-            and blocks half of that each. An eighth is for mapped files that stay resident, which the system can reclaim.
-            The rest is for the rows of the two refreshes that a worker runs at a time.
+        memory_bytes: the memory limit. DuckDB gets three eighths. Segments and the indexes of files get a sixteenth each, and
+            open pages and blocks a thirty-second each. An eighth is for mapped files that stay resident, which the system can
+            reclaim. The rest is for the rows of the two refreshes that a worker runs at a time.
     """
 
     def __init__(self, parent: Path | None, memory_bytes: int, disk_bytes: int) -> None:

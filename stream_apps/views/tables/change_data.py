@@ -1,7 +1,8 @@
-"""Applies the change data of a database to the stored rows of a table, one record after the other. See `change_order`.
+"""Applies the change data (CDC) of a database to the stored rows of a table, record by record, by the rules in `change_order`.
 
 Two kinds of records concern all rows that come from one table of the database. A truncation is a deletion of every key, also of
-those that have no row yet. The end of a snapshot is a truncation that deletes nothing: it marks the rows that the snapshot lacks.
+the keys that have no row yet. The end of a snapshot is a truncation that deletes nothing: it marks the rows that the snapshot
+lacks.
 """
 
 import zlib
@@ -24,7 +25,7 @@ from fluvial.stream_apps.views.tables.change_order import ORIGIN_COLUMNS, Change
 from fluvial.stream_apps.views.tables.stored import list_updates
 from fluvial.stream_apps.views.tables.unchanged_values import inherit_values
 
-# The stored columns that records lack: see `KeyState`.
+# The columns that stored rows have in addition to those of records. `KeyState` explains them.
 _SKIPS_TOMBSTONE = "__skips_tombstone"
 STATE_TYPES = {_SKIPS_TOMBSTONE: "BOOLEAN", "__streamed_position": "VARCHAR", "__streamed_ms": "BIGINT"}
 _STATE_COLUMNS = (TOMBSTONE, UNCHANGED, *STATE_TYPES, DOUBT)
@@ -34,7 +35,7 @@ TRUNCATIONS_SCOPE = 0
 
 @dataclass(frozen=True, slots=True)
 class ChangeApplier:
-    """Reads ``store``, and changes it through ``write``."""
+    """Applies change data to one partition of a table. It reads ``store``, and changes it through ``write``."""
 
     store: Store
     write: Callable[[pa.Table], object]

@@ -1,4 +1,4 @@
-"""Decides what a record of change data does to the state of its key. Pure.
+"""Decides what a record of change data (CDC) does to the state of its key. All functions are pure.
 
 A record replaces the row unless it is certainly older. That is no sort order: log positions start again after a failover, and a
 transaction that is open during a snapshot has a lower position than it. In doubt, the order of the topic decides. A connector
@@ -14,7 +14,10 @@ ORIGIN_COLUMNS = (*ORIGIN_TYPES, CHANGE_SEQUENCE, CHANGE_TABLE, CHANGE_KEY)
 
 
 class ChangeOrigin(NamedTuple):
-    """The values of `ORIGIN_COLUMNS`. A tombstone has at most a ``key``; a record without a time has 0."""
+    """Where a change comes from in the source database, as the values of `ORIGIN_COLUMNS`.
+
+    A tombstone has at most a ``key``. Any other record without a time has a ``time_ms`` of 0.
+    """
 
     position: str | None
     time_ms: int | None
@@ -26,13 +29,14 @@ class ChangeOrigin(NamedTuple):
 
 
 class KeyState(NamedTuple):
-    """A stored row, or a record as the state that it would be.
+    """The state of a key: its stored row, or the row that a record would become.
 
     Attributes:
-        row: the number of the version that has its values.
-        unchanged: the columns that it inherits.
-        skips_tombstone: the last record was an outdated deletion, so the tombstone after it is outdated too.
-        streamed_position, streamed_ms: in a row of a snapshot, those of the last change before that.
+        row: the index of the stored row or record that has its values.
+        unchanged: the names of the columns whose values the update has left out, and inherits from the row before.
+        skips_tombstone: whether the last record was an outdated deletion, so that the tombstone after it is outdated too.
+        streamed_position, streamed_ms: in a row from a snapshot, the log position and time of the last change before the
+            snapshot.
     """
 
     row: int
@@ -97,13 +101,16 @@ def _is_committed_before(first: ChangeOrigin, second: ChangeOrigin) -> bool:
 
 
 def _may_have_been_open(record: ChangeOrigin, stored: ChangeOrigin) -> bool:
-    """Only PostgreSQL, whose positions have one part, numbers a change before its transaction commits."""
+    """Return whether a change may belong to a transaction that was open during the snapshot which the stored row is from.
+
+    Only PostgreSQL, whose positions have one part, numbers a change before its transaction commits.
+    """
     is_change = not record.is_snapshot and not record.is_truncation
     return is_change and bool(stored.is_snapshot) and ":" not in (record.position or "")
 
 
 def _was_streamed(record: ChangeOrigin, state: KeyState) -> bool:
-    """Return whether a change had arrived before the snapshot from which the row is."""
+    """Return whether a change has already arrived once, before the snapshot that the stored row is from."""
     if record.is_snapshot or record.position is None or state.streamed_position is None:
         return False
     has_earlier_position = record.position <= state.streamed_position or record.position < (state.origin.position or "")
@@ -111,7 +118,10 @@ def _was_streamed(record: ChangeOrigin, state: KeyState) -> bool:
 
 
 def _with_last_change(snapshot: KeyState, state: KeyState) -> KeyState:
-    """Note the last change, if the snapshot is known to include it. Otherwise its repetition must count."""
+    """Return a snapshot's row with the position and time of the key's last change, if the snapshot is known to include it.
+
+    Otherwise the row does not remember that change, because a repetition of it must be applied.
+    """
     position, time_ms = state.origin.position, state.origin.time_ms
     if state.origin.is_snapshot:
         position, time_ms = state.streamed_position, state.streamed_ms

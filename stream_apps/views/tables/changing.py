@@ -55,7 +55,11 @@ _RESET_COUNT = "__reset_count"
 
 
 class ChangingTable(StoredTable):
-    """Its files have removals and replaced versions until they are merged."""
+    """The rows of a table with a primary key, in one partition.
+
+    Its files keep removals and replaced versions until they are merged. The store also has hidden rows, which views do not see:
+    deleted keys, and rows that still lack a required value.
+    """
 
     # How many rows of the store are hidden. None while unknown: the rows of a private copy get there without `write_versions`.
     _hidden_count: int | None = None
@@ -91,7 +95,10 @@ class ChangingTable(StoredTable):
         return Received(self.apply(take_rows(records, is_applied), offsets[is_applied]), late_changes=late_changes)
 
     def expire(self, horizon_ms: int, now_ms: int | None = None) -> None:
-        """Also forget old keys; see `expired_keys`. ``now_ms`` is the time of the mark, if a worker has written it."""
+        """Drop the rows before a later horizon, but remember their keys for a while, as `expired_keys` explains.
+
+        ``now_ms`` is the time of the expiry mark, if a worker has written it.
+        """
         self.history = replace(self.history, horizon_ms=horizon_ms)
         table = self.declared
         if table.time is None:
@@ -161,13 +168,16 @@ class ChangingTable(StoredTable):
         return self.select_visible(self.store.read(Regions(scopes, positions, positions)))
 
     def _list_bounds(self) -> list[Key | None]:
-        """Return where the files of the largest run begin. Keys are hashes, so the other runs are spread alike."""
+        """Return the keys that divide the rows into parts: the first keys of the largest run's files.
+
+        Keys are hashes, so the other runs are spread in the same way.
+        """
         pages = max((run.pages for run in self.store.runs), key=len, default=())
         # After an expiry, the pages of a run may overlap.
         return [None, *sorted({page.first_key for page in pages})[1:], None]
 
     def _add_keys(self, records: pa.Table) -> tuple[pa.Table, Regions]:
-        """Return records with the keys of the store, and where their rows are."""
+        """Return the records with their scope, position and id, and the regions that have their stored rows."""
         table = self.declared
         scopes = hash_rows(records, table.primary_key)
         ids = hash_rows(records, table.primary_key, seed=1 if table.division.is_routed else 1 + self.partition)
@@ -214,21 +224,21 @@ class ChangingTable(StoredTable):
         return changes
 
     def _keep_stored_ids(self, records: pa.Table, stored: pa.Table) -> pa.Table:
-        """Give records the ids that their keys have got in division 0, where each partition has its own seed."""
+        """Give records the ids that their keys have got before the first resize, when each partition had its own seed."""
         scopes, _, ids = keys_of(records)
-        is_former = ~is_among(numbers_of(stored, ID), ids)
-        if not is_former.any():
+        has_other_id = ~is_among(numbers_of(stored, ID), ids)
+        if not has_other_id.any():
             return records
         key = self.declared.primary_key
-        former = take_rows(stored.select([SCOPE, POSITION, ID, *key]), is_former)
-        former_scopes, _, former_ids = keys_of(former)
+        old_rows = take_rows(stored.select([SCOPE, POSITION, ID, *key]), has_other_id)
+        old_scopes, _, old_ids = keys_of(old_rows)
         # A truncated row has lost its key, so only its scope can be compared.
-        has_key = hash_rows(former, key) == former_scopes
-        index = PairIndex(former_scopes, np.where(has_key, hash_rows(former, key, seed=1), 0))
+        has_key = hash_rows(old_rows, key) == old_scopes
+        index = PairIndex(old_scopes, np.where(has_key, hash_rows(old_rows, key, seed=1), 0))
         matches = index.find(scopes, ids)
         if not has_key.all():
             matches = np.where(matches == ABSENT, index.find(scopes, np.zeros_like(ids)), matches)
-        return with_columns(records, {ID: np.where(matches == ABSENT, ids, former_ids[matches])})
+        return with_columns(records, {ID: np.where(matches == ABSENT, ids, old_ids[matches])})
 
     def write_versions(self, changes: pa.Table) -> pa.Table:
         """Apply changes that have the columns of the store, and return them consolidated."""
@@ -241,7 +251,7 @@ class ChangingTable(StoredTable):
         return net_changes
 
     def _follow_versions(self, versions: pa.Table, reset_rows: I64) -> tuple[I64, pa.Table]:
-        """Return the numbers of the versions that change their row, by key and then in order, and the row after each."""
+        """Return the indexes of the versions that change their row, sorted by key and log order, and the row after each."""
         in_order = sort_keys(keys_of(versions))
         if not self.declared.version:  # each record replaces the row before
             return in_order, take_rows(_fill_tombstones(versions), in_order)
@@ -260,7 +270,7 @@ class ChangingTable(StoredTable):
         return in_order[is_change], with_columns(states, {TOMBSTONE: is_deleted})
 
     def _sort_by_version(self, versions: pa.Table, in_order: I64, reset_rows: I64) -> I64:
-        """Sorts are stable, so the last of equal versions is the last in the log."""
+        """Return the order of rows by key and version. The sort is stable, so equal versions keep the order of the log."""
         if not len(reset_rows):
             return _sort_rows(versions, [SCOPE, ID, *self.declared.version])
         reset_counts = np.empty_like(in_order)
@@ -288,7 +298,11 @@ class ChangingTable(StoredTable):
 
 
 def _needs_completion(records: pa.Table, stored: pa.Table) -> bool:
-    """Even a whole record does if it is late, and some columns of its row are older still. A copied row is complete."""
+    """Return whether records must be completed from the stored rows, by `complete_rows`.
+
+    Even a record with all columns needs that if it is late, and some columns of its row are older still. A row that was copied
+    from another store is already complete.
+    """
     if COLUMN_VERSIONS in records.schema.names:
         return False
     has_older_columns = COLUMN_VERSIONS in stored.schema.names and stored[COLUMN_VERSIONS].null_count < len(stored)

@@ -21,9 +21,9 @@ class TableLacks:
     """What all partitions of a table lack together.
 
     Attributes:
-        missing_records: at most so many were never stored.
-        complete_after: for each incomplete column, the `Period.newest_ms` of the rows that lack it. None: the merge of private
-            copies.
+        missing_records: an upper bound for the number of records that were never stored.
+        complete_after: for each incomplete column, the time after which it is complete: the `Period.newest_ms` of the rows that
+            lack it. None means that it is complete after the upgrade that merged the views' private copies into the table.
     """
 
     table: str
@@ -46,10 +46,10 @@ class TableLacks:
 def find_lacks(
     table: SqlTable, reader_schema: Mapping[str, Any], histories: Iterable[TableHistory], schemas: SchemaSource
 ) -> TableLacks:
-    """Return what the partitions with some histories lack. ``schemas`` is only asked about columns that were not stored.
+    """Return what a table lacks, given the histories of its partitions. ``schemas`` is only asked about unstored columns.
 
     Raises:
-        RegistryUnavailableError: it does not answer.
+        RegistryUnavailableError: the schema registry does not answer.
     """
     histories = list(histories)
     fields = {one["name"]: one for one in reader_schema["fields"]}
@@ -80,7 +80,7 @@ def _was_null(reader_field: Mapping[str, Any], period: Period, schemas: SchemaSo
 
 
 def was_absent(names: Iterable[str], period: Period, schemas: SchemaSource) -> bool:
-    """Return whether it is known that no record of a period has a field with one of some names."""
+    """Return whether it is known that no record of a period has a field with any of these names."""
     if period.schema_ids is None:
         return False
     try:

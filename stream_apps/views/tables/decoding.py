@@ -35,7 +35,7 @@ def events_to_arrow(table: SqlTable, events: EventColumns, rows: I64, schema: pa
 
 
 def _copy_texts(texts: Spans) -> pa.Array:
-    """Return large strings, as tables store them. Those of `typed_array` would need a cast."""
+    """Return texts as large strings, which is how tables store them. The strings of `typed_array` would need a cast."""
     compact = compact_strings(texts)
     offsets = np.append(compact.start, len(compact.buffer))
     is_valid = texts.length >= 0

@@ -1,6 +1,7 @@
-"""Finds and counts the rows of an external table that may differ from the source. Pure.
+"""Finds and counts the rows of an external table that may differ from the source. All functions are pure.
 
-A doubt is stored with its row, so it ends when a later record settles it. It never influences which rows views see.
+A doubt is the reason why a row may differ. It is stored with the row, so it ends when a later record settles it. It never
+influences which rows views see.
 """
 
 from collections import Counter
@@ -40,7 +41,7 @@ def may_have_doubts(versions: pa.Table) -> bool:
 def with_doubts(rows: pa.Table, versions: pa.Table, applied: I64) -> pa.Table:
     """Return the final rows of an ordinary changing table with their doubts.
 
-    ``versions`` are the stored rows and then the records. ``applied`` are the numbers of those that were not ignored.
+    ``versions`` are the stored rows, followed by the records. ``applied`` are the indexes of the versions that were not ignored.
     """
     tables = versions[CHANGE_TABLE].to_pylist()
     own_doubts = versions[DOUBT].to_pylist()

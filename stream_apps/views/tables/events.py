@@ -55,7 +55,7 @@ _MOST_EVENTS_OF_INSTANT = 10_000
 
 
 def offset_of_event(ids: I64) -> I64:
-    """Return the offsets of the events with some ids. Those of renumbered events are negative."""
+    """Return the offsets of the events with some ids. Renumbered events have negative offsets."""
     return ids >> _PARTITION_BITS
 
 
@@ -68,8 +68,8 @@ class _Identified(NamedTuple):
     """Some events, divided by their identities.
 
     Attributes:
-        new: the first event of each identity, and those without one.
-        entries: the rows that the index gets for these, sorted. None if the table has no identity.
+        new: the first event of each identity, and the events without an identity.
+        entries: the sorted rows that the index gets for the new events. None if the table has no identity.
         duplicates: the other events, if there are any.
         original_ids: for each duplicate, the id of the first event with its identity.
     """
@@ -102,7 +102,7 @@ class EventTable(StoredTable):
 
     @property
     def indexes(self) -> list[Store]:
-        """The stores other than that of the rows."""
+        """The stores with its indexes: all stores except the one with the rows."""
         return [store for name, store in self.stores.items() if name != ROWS]
 
     @property
@@ -159,7 +159,7 @@ class EventTable(StoredTable):
         return Received(_with_offsets(added), replacements.conflicts, pa.concat_tables([stored, unstored]))
 
     def compare(self, records: pa.Table, offsets: I64) -> Received:
-        """Return what `receive` would for records without retry ids, but store nothing."""
+        """Return the changes and conflicts that records without retry ids would cause, but store nothing."""
         events = _as_events(records, offsets << _PARTITION_BITS | self.partition)
         identified = self._identify(events, self._identity_index)
         return Received(_with_offsets(identified.new), self._find_conflicts(identified))
@@ -170,11 +170,14 @@ class EventTable(StoredTable):
         return find_conflicts(self.declared, identified.duplicates, self._read_originals(identified))
 
     def add_distinct(self, records: pa.Table, offsets: I64) -> None:
-        """Store events that repeat no stored one. Looking up a whole history would read the index again for each part."""
+        """Store events that are known to repeat no stored event.
+
+        It skips the lookup, which would read the whole index again for each part of a long history.
+        """
         self._write(self._identify(_as_events(records, offsets << _PARTITION_BITS | self.partition), None))
 
     def add_with_ids(self, records: pa.Table, ids: I64) -> pa.Table:
-        """Store events with some ascending ids, and return those that are the first of their identity."""
+        """Store events under the given ascending ids, and return the events that are the first with their identity."""
         identified = self._identify(_as_events(records, ids), self._identity_index)
         self._write(identified)
         return identified.new
@@ -210,7 +213,10 @@ class EventTable(StoredTable):
         return changes.drop_columns([SCOPE, POSITION])
 
     def delete(self, find_deleted: Callable[[pa.Table], Mask], positions: range) -> Segment | None:
-        """Like `erase`, but the changes can leave the memory: one batch of marks may remove millions. None if there are none."""
+        """Remove the selected events within a range of times, and return their removals, or None if there are none.
+
+        The removals are a segment, which can leave the memory, because one batch of marks may remove millions of events.
+        """
 
         def find_within(rows: pa.Table) -> Mask:
             times = numbers_of(rows, POSITION)
@@ -241,7 +247,10 @@ class EventTable(StoredTable):
             yield events, self._find_times(events) < 1000 * horizon_ms
 
     def _list_expiring_ids(self, horizon_ms: int) -> I64:
-        """Return ascending ranges as first id, end, first id and so on. The ids themselves might not fit into the memory."""
+        """Return the ids of the expiring events as ascending ranges, in which each first id is followed by an exclusive end.
+
+        A list of the ids themselves might not fit into the memory.
+        """
         bounds = [np.zeros(0, np.int64)]
         for events, is_expiring in self._read_expiring_parts(horizon_ms):
             ids = numbers_of(events, ID)
@@ -276,7 +285,7 @@ class EventTable(StoredTable):
         return match_names(with_columns(events, {SCOPE: scopes, POSITION: positions}), index.schema)
 
     def _identify(self, events: pa.Table, searched_index: Store | None) -> _Identified:
-        """Find the events whose identity a stored or an earlier one has. It changes nothing."""
+        """Divide events into new ones and duplicates, whose identity a stored or an earlier event has. It stores nothing."""
         table = self.declared
         if not table.identity or not len(events):
             return _Identified(events)
@@ -329,7 +338,10 @@ class EventTable(StoredTable):
         return find_retries(self.declared, events, self._read_events(np.sort(numbers_of(entries, ID)), names))
 
     def _read_by_times(self, ids: I64, likely_times: I64, names: Sequence[str]) -> pa.Table:
-        """Like `_read_events`, in any order. An event that has one of some ascending times costs a block, not a whole run."""
+        """Return some columns of the stored events with the given ascending ids, in any order.
+
+        An event at one of the ascending ``likely_times`` is found by reading a block, instead of a whole run.
+        """
         if self.declared.time is None:
             return self._read_events(ids, names)
         regions = Regions(np.zeros(len(likely_times), np.int64), likely_times, likely_times)
@@ -348,7 +360,10 @@ class EventTable(StoredTable):
         return pa.concat_tables(parts).sort_by(ID)
 
     def _choose_identities(self, events: pa.Table) -> tuple[pa.Table, Mask]:
-        """Return events in which only the deciding one of alternative columns has a value, and which have an identity."""
+        """Return the events with only their identifying values, and a mask of the events that have an identity.
+
+        A part of an identity can list alternative columns. The first one with a value decides, and the later ones become null.
+        """
         has_identity = np.full(len(events), bool(self.declared.identity))
         for part in self.declared.identity:
             is_decided = np.zeros(len(events), np.bool_)

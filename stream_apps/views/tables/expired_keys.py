@@ -1,4 +1,4 @@
-"""What a changing table remembers of the keys that have no row, once it has a horizon. Pure.
+"""What a changing table remembers of the keys that have no row, once it has a horizon. All functions are pure.
 
 Views still count an expired row, and nothing can take it back. So a later record of its key must not pass for a new row. The
 table keeps the key and the version as a hidden row, until the horizon has passed the moment at which the row expired:
@@ -32,7 +32,7 @@ MEMORY_TYPES = {REMEMBERED_UNTIL: TIMESTAMPTZ, HAS_EXPIRED: "BOOLEAN"}
 
 
 class LateChanges(NamedTuple):
-    """The numbers of the records that become dead letters for one reason. A deletion can be applied all the same."""
+    """The offsets of the records that become dead letters for one reason. A deletion can be applied all the same."""
 
     offsets: I64
     reason: str
@@ -53,7 +53,7 @@ def find_deletions(table: SqlTable, rows: pa.Table) -> Mask:
 def remember_keys(table: SqlTable, rows: pa.Table, until_ms: int) -> pa.Table:
     """Return the hidden rows that take the place of stored deletions and expiring rows."""
     has_expired = ~find_deletions(table, rows)
-    # Hidden columns have no values of the user. Those that are no longer declared do.
+    # Hidden columns have no values of the user. Columns that are no longer declared do, so they are cleared too.
     key_and_version = {*table.primary_key, *table.version}
     cleared = [name for name in rows.schema.names if name not in key_and_version and not name.startswith("__")]
     columns = {name: pa.nulls(len(rows), rows[name].type) for name in cleared}
@@ -70,7 +70,7 @@ def check_changes(
 ) -> tuple[Mask, list[LateChanges]]:
     """Return which records a table applies, and its dead letters. Neither depends on where a batch ends.
 
-    ``stored`` has the rows of their keys, including the hidden ones. Both have the ids of the store.
+    ``stored`` has the rows of the records' keys, including hidden rows. Both ``stored`` and ``records`` have the store's ids.
     """
     ids = numbers_of(records, ID)
     stored_ids = numbers_of(stored, ID)

@@ -1,12 +1,13 @@
-"""The input of a `Fold`: single events, or nested rows in the released plans that do not sort backlogs.
+"""The input of a `Fold`, the node that aggregates events by key and time bucket.
 
-A nested row is one row for the events of a batch that share a key and a period of up to a minute.
+The input consists of single events. Only the released plans that do not sort backlogs get nested rows instead. A nested row is
+one row for the events of a batch that share a key and a period of up to a minute.
 
     (a, 10:00:01, 5), (b, 10:00:02, 7), (a, 10:00:03, 6)    becomes    (a, 10:00, [5, 6]), (b, 10:00, [7])
 
-So only nested rows are sorted. A nested row's scope is the hash of its key, its position the start of its period, and its id that
-of its first event. Sorted nested rows have the events in an order that does not depend on the batches, and neither do sums of
-doubles.
+So only nested rows are sorted. A nested row's scope is the hash of its key, its position is the start of its period, and its id
+is the id of its first event. In sorted nested rows, the order of the events does not depend on the batches, so sums of doubles do
+not either.
 """
 
 import math
@@ -37,8 +38,8 @@ from fluvial.stream_apps.views.tables.stored import KEY_TYPES, StoredTable
 
 # The ids of a nested row's events. They are only kept if an expression could fail, whose dead letter names the event.
 EVENT_IDS = "__event_ids"
-# In a backlog, a refresh waits for so many bytes of nested rows. They are much smaller than their records, so its fixed cost
-# matters.
+# In a backlog, a refresh waits until the nested rows have this size. They are much smaller than their records, so the fixed cost
+# of a refresh matters.
 WAITING_BYTES = 6 << 20
 # The origin of time_bucket: Monday, 2000-01-03.
 _ORIGIN_US = 946_857_600_000_000
@@ -63,7 +64,7 @@ def unnest_events(nested_rows: pa.Table, names: Sequence[str]) -> pa.Table:
 
 
 def can_wait(changes: pa.Table) -> bool:
-    """Return whether a backlog can add more to some changes before they are folded."""
+    """Return whether the changes are still small enough to wait for more of a backlog before they are aggregated."""
     return _measure_nested_rows(changes) < WAITING_BYTES
 
 
@@ -81,7 +82,7 @@ def _find_lists(nested_rows: pa.Table) -> list[str]:
 
 
 def open_projection(view: PlannedView, table_name: str) -> Projection:
-    """Return what gives the changes of a table the form that the nodes of a view read."""
+    """Return the projection that turns the changes of a table into the input of a view's nodes."""
     if (fold := view.fold_of(table_name)) is not None:
         return open_fold_projection(view, fold)
     fields = set(view.fields_of(table_name))
@@ -95,12 +96,18 @@ def open_projection(view: PlannedView, table_name: str) -> Projection:
 
 
 def open_fold_projection(view: PlannedView, fold: Fold) -> "FoldProjection":
-    """Like `open_projection`. Nesting costs more than it saves, but decides the order of additions in earlier plans."""
+    """Return the projection for the input of a fold.
+
+    Nesting costs more than it saves, but it decides the order of additions in earlier plans, which therefore keep it.
+    """
     return FoldProjection(view, fold) if fold.sorts_backlogs else NestingProjection(view, fold)
 
 
 class FoldProjection(Projection):
-    """Selects the columns of a fold. A removed row stands for its whole group, and is followed by all that remains of that."""
+    """Selects the columns that a fold reads.
+
+    A removed row resets its whole group, and is followed by all events that remain in that group.
+    """
 
     def __init__(self, view: PlannedView, fold: Fold) -> None:
         table = view.tables[fold.traits.place]

@@ -15,7 +15,7 @@ _EXPIRY_FIELDS = ("horizon_ms", "retention_ms", "imported_ms")
 _LOG_FIELDS = ("event_base", "origin_id", "repeated_before", "router_generation", "has_replacements")
 # The first offset of a `DeletionSpan` whose mark cannot be repeated, even with the whole log.
 BEFORE_LOG = -1
-# Beyond so many, the oldest spans are united.
+# If there are more spans than this, the oldest are united.
 MAX_DELETION_SPANS = 16
 
 
@@ -26,8 +26,9 @@ class Period:
     Attributes:
         columns: sorted.
         schema_ids: the registry's ids of the schemas that the records may have, sorted. None if they are unknown.
-        newest_ms: the greatest event time; in a table without event times, Kafka's timestamp. None if a private copy lacks it.
-        first_ms: Kafka's timestamp of the first record. None in a private copy.
+        newest_ms: the greatest event time, or Kafka's timestamp in a table without event times. None if the rows come from a
+            view's private copy that lacks the time.
+        first_ms: Kafka's timestamp of the first record. None if the rows come from a view's private copy.
     """
 
     columns: tuple[str, ...]
@@ -38,7 +39,10 @@ class Period:
 
 @dataclass(frozen=True, slots=True)
 class DeletionSpan:
-    """The offsets from a deleted event through its mark. Whoever begins to read between them takes a repetition for new."""
+    """The offsets from a deleted event through its deletion mark.
+
+    A reader that begins between them has not seen the event, so it would take a repetition of it for a new event.
+    """
 
     first_offset: int
     mark_offset: int
@@ -46,23 +50,26 @@ class DeletionSpan:
 
 @dataclass(frozen=True, slots=True)
 class TableHistory:
-    """Part of the state of a table, and of its component in a manifest.
+    """What a partition of a table knows about its past. It is part of the table's state, and of its entry in a manifest.
+
+    A routed table reads packs of records from a task topic. Its origin is the table's own topic, from which a router copies.
 
     Attributes:
         types: the SQL type of each column that was ever stored, also if it is no longer declared.
-        missing_records: at most so many were deleted from the log before they were stored.
-        horizon_ms: it neither has nor accepts events before this time. 0: none have expired.
-        retention_ms: the one with which it was first declared.
+        missing_records: an upper bound for the number of records that were deleted from the log before they were stored.
+        horizon_ms: the table neither has nor accepts events before this time. It is 0 if none have expired.
+        retention_ms: the retention with which the table was first declared.
         imported_ms: before the first horizon, Kafka's timestamp of the last event that was older than the retention.
-        deletions: ascending, disjoint spans that cover all of its deletions. They are only stored if there are any.
+        deletions: ascending, disjoint spans that cover all deletions. They are only stored if there are any.
         event_base: is added to the slot of an event to give its number. It exceeds the numbers from earlier logs.
-        origin_offsets: if it is routed, it has all its records before these offsets of the table's topic, by partition.
-            Without any, it begins wherever the next pack does.
-        origin_id: Kafka's id of that topic, once it is known.
-        repeated_before: no pack from this offset on has had repetitions. Like 0, it needs no ``origin_offsets`` to begin at.
-        router_generation: it ignores the packs of other routers.
-        router_start: the origin offsets at which these have begun, if a rebuild has chosen them.
-        has_replacements: whether any event has replaced another. Then ``deletions`` covers that too.
+        origin_offsets: for each partition of the origin, the offset before which a routed table has all its records. If this is
+            empty, the table begins wherever the next pack does.
+        origin_id: Kafka's id of the origin topic, once it is known.
+        repeated_before: no pack from this offset on has repeated a record. So a reader can begin at this offset, as at offset 0,
+            without knowing ``origin_offsets``.
+        router_generation: the table ignores the packs of routers with another generation.
+        router_start: the origin offsets at which the routers of this generation have begun, if a rebuild has chosen them.
+        has_replacements: whether any event has replaced another. Then ``deletions`` covers the replacements too.
     """
 
     types: Mapping[str, str] = field(default_factory=dict)
@@ -103,7 +110,7 @@ class TableHistory:
         return replace(self, periods=(*self.periods[:-1], replace(last, schema_ids=schema_ids, newest_ms=newest_ms)))
 
     def with_missing(self, records: int) -> Self:
-        """Return the history after a gap of so many offsets."""
+        """Return the history after a gap in the log, in which up to ``records`` records were lost."""
         return replace(self, missing_records=self.missing_records + records)
 
     def with_deletion(self, first_offset: int, mark_offset: int) -> Self:
@@ -121,7 +128,7 @@ class TableHistory:
         return replace(self, deletions=tuple(spans))
 
     def with_replacement(self, replaced_offset: int, offset: int) -> Self:
-        """Return the history after an event has replaced another, which is like a deletion of that.
+        """Return the history after an event has replaced another, which counts as a deletion of the replaced event.
 
         The span begins with the log. Single spans would be united in a way that depends on where the batches end.
         """
@@ -129,7 +136,7 @@ class TableHistory:
 
     @property
     def has_unrepeatable_deletion(self) -> bool:
-        """Whether only its rows are sure to show which events were deleted."""
+        """Whether a replay of the log might not repeat a deletion, so that only the stored rows show which events remain."""
         return any(span.first_offset < 0 for span in self.deletions)
 
     def to_json(self) -> dict[str, Any]:
@@ -139,7 +146,7 @@ class TableHistory:
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Self:
-        """Return the history whose stored form this is."""
+        """Restore a history from the result of `to_json`."""
         expiry = (stored.get(name, 0) for name in _EXPIRY_FIELDS)
         history = cls(stored["types"], tuple(map(_read_period, stored["periods"])), stored["missing_records"], *expiry)
         return replace(
@@ -152,7 +159,7 @@ class TableHistory:
 
 
 def combine_histories(histories: Sequence[TableHistory], partitions: int) -> list[TableHistory]:
-    """Return the histories of partitions each of which may have rows of all former ones."""
+    """Return the histories of new partitions, each of which may get rows from all the old partitions."""
     types = {name: sql_type for history in histories for name, sql_type in history.types.items()}
     combined = TableHistory(
         types,
@@ -168,7 +175,7 @@ def combine_histories(histories: Sequence[TableHistory], partitions: int) -> lis
 
 
 def find_accepted_retention(table: str, histories: Iterable[TableHistory], deployment: DeploymentRecord) -> int:
-    """Return the retention that `fluvial apply` has recorded, or else that with which the partitions began. 0 is unlimited."""
+    """Return the retention that `fluvial apply` has recorded, or else the one with which the partitions began. 0 is unlimited."""
     retentions = [history.retention_ms for history in histories]
     return deployment.retentions.get(table, max(retentions, default=0) if all(retentions) else 0)
 

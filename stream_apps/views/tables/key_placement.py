@@ -1,8 +1,9 @@
 """Which keys a partition of a table can have, so that a query by key skips the others.
 
 Most producers put a key into the partition ``murmur2(key) % partitions``, but nothing forces them to. So a partition keeps a
-number that divides ``murmur2(key) − partition`` for every key that it has stored, and cannot have a key for which it does not.
-With well placed keys, that is the number of partitions. A single misplaced key lowers it, usually to 1, which excludes nothing.
+divisor: a number that divides ``murmur2(key) − partition`` for every key that it has stored. A key that fails this test cannot be
+in the partition. With well placed keys, the divisor is the number of partitions. A single misplaced key lowers it, usually to 1,
+which excludes nothing.
 """
 
 import math
@@ -33,7 +34,7 @@ def include_keys(divisor: int, keys: pa.ChunkedArray, partition: int) -> int:
 
 
 def may_have_keys(divisor: int, keys: pa.ChunkedArray, partition: int) -> Mask:
-    """Return which keys a partition can have. None may be null."""
+    """Return a mask of the keys that a partition can have. The keys must not be null."""
     if not _is_hashed(keys.type):
         return np.ones(len(keys), np.bool_)
     return np.equal(_find_remainders(divisor, keys, partition), 0)

@@ -1,4 +1,7 @@
-"""Compares positions in the own topic of a routed table: an offset for each partition. Added partitions begin at 0."""
+"""Compares positions in the own topic of a routed table: an offset for each partition. Added partitions begin at 0.
+
+A routed table is one whose records a router copies into a task topic. Its own topic is called its origin.
+"""
 
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest

@@ -1,4 +1,4 @@
-"""Completes the records of a changing table that state only some columns. Pure.
+"""Completes the records of a changing table that state only some columns. All functions are pure.
 
 Each column has the value of the newest record that states it, in whatever order the records arrive. So a row remembers the
 versions of those columns that are older than the row itself. This is a last-writer-wins map.
@@ -21,13 +21,13 @@ from fluvial.stream_apps.views.storage.hashing import as_array
 
 # A VARCHAR with JSON: the versions of the columns that are older than their row, by name. Null if there are none.
 COLUMN_VERSIONS = "__column_versions"
-# In that JSON, the types of the version columns. After an edit of these, the stored versions mean nothing.
+# The key under which that JSON has the types of the version columns. If the types are edited, the stored versions mean nothing.
 _VERSION_TYPES = ""
 _NULL = -1
 
-# Has a list for each version column: an empty one for null, which sorts first, or else one with a number or a text.
+# A version has one list for each version column. The list is empty for null, which sorts first, or else has a number or a text.
 _Version = list[list[Any]]
-# Precedes all versions. It is that of a column which no record has stated.
+# The version of a column that no record has stated. It precedes all other versions.
 _NEVER: _Version = []
 
 
@@ -44,8 +44,8 @@ class _Row:
     """The state of a key.
 
     Attributes:
-        newest: the number of the record with its version.
-        donors: for each plain column, the number of the record that has its value, or `_NULL`.
+        newest: the index of the record that has the row's version.
+        donors: for each plain column, the index of the record that has its value, or `_NULL`.
         versions: for each plain column, the version of its value.
     """
 
@@ -56,9 +56,9 @@ class _Row:
 
 
 def complete_rows(table: SqlTable, stored: pa.Table, records: pa.Table, flags: RecordFlags) -> pa.Table:
-    """Return records that each have the whole row after them, and that the table can apply as usual.
+    """Return the records with all columns filled in, so that each has the whole row after it, and can be applied as usual.
 
-    A late record that changes a column gets the version of its row. Both arguments have the columns of the store.
+    A late record that changes a column gets the version of its row. ``stored`` and ``records`` have the columns of the store.
     """
     return _Completion(table, pa.concat_tables([stored, records]), len(stored), flags).run()[len(stored) :]
 
@@ -158,7 +158,7 @@ class _Completion:
 
 
 def _list_versions(records: pa.Table, table: SqlTable) -> list[_Version]:
-    """Without version columns, all records have the same version, so the last one counts."""
+    """Return the version of each record. Without version columns, all records have the same version, so the last one counts."""
     columns = [_list_comparable(as_array(records[name])) for name in table.version] or [[None] * len(records)]
     return [[[] if value is None else [value] for value in values] for values in zip(*columns, strict=True)]
 

@@ -13,10 +13,10 @@ class Projection:
     """Selects the columns that a view needs.
 
     Attributes:
-        fields: those of the table that it reads.
+        fields: the columns of the table that the view reads.
         names: the columns of its results.
         compared: the columns in which two tables must agree in order to give the same results.
-        only_selects: whether the changes themselves can wait in the place of its results.
+        only_selects: whether it only selects columns, so that the table's changes can be queued instead of its results.
     """
 
     only_selects = True
@@ -36,5 +36,5 @@ class Projection:
         return self.project(removals)
 
     def consolidate(self, inputs: pa.Table) -> pa.Table:
-        """Return the net effect of successive inputs, in an order that does not depend on how these were cut."""
+        """Return the net effect of successive inputs, in an order that does not depend on how they were cut into batches."""
         return consolidate(inputs)

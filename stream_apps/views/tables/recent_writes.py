@@ -1,6 +1,7 @@
-"""Recognises retries in a changing table without a version, where one would undo the later records of its key. Pure.
+"""Recognises retries in a changing table without a version, where a retry would undo the later records of its key.
 
-Each row remembers its last records that had a retry id. Unlike an index of all, that does not grow with the updates.
+Each row remembers its last records that had a retry id. Unlike an index of all retry ids, this does not grow with the updates.
+All functions are pure.
 """
 
 import numpy as np
@@ -14,7 +15,7 @@ from fluvial.stream_apps.views.storage.changes import numbers_of
 from fluvial.stream_apps.views.storage.hashing import hash_contents
 from fluvial.stream_apps.views.tables.sender_columns import APPEND_TIME, RETRY_ID
 
-# A BLOB with an entry for each of these records, the newest last. Null if there are none.
+# A BLOB with an entry for each remembered record, the newest last. Null if there are none.
 RECENT_WRITES = "__recent_writes"
 MAX_WRITES = 16
 # An entry has a hash of the retry id and the values, and the broker's time.
@@ -23,9 +24,10 @@ _ENTRY_BYTES = 16
 
 
 def drop_retries(table: SqlTable, stored: pa.Table, records: pa.Table) -> tuple[Mask, list[bytes | None]]:
-    """Return which records are no retries, and the `RECENT_WRITES` of its row after each record.
+    """Return a mask of the records that are not retries, and the `RECENT_WRITES` of the record's row after each record.
 
-    A rebuild reads records that its rows have had. These have the time of their entry, and count again like their neighbours.
+    A rebuild reads records again that the rows already remember. Such a record has the same broker time as its entry, so it is
+    not a retry, and is applied again like the records around it.
     """
     writes_by_key = dict(zip(_list_keys(stored), stored[RECENT_WRITES].to_pylist(), strict=True))
     is_new = np.ones(len(records), np.bool_)
@@ -48,7 +50,7 @@ def _list_keys(rows: pa.Table) -> list[tuple[int, int]]:
 def _list_entries(table: SqlTable, records: pa.Table) -> list[bytes | None]:
     if RETRY_ID not in records.schema.names:
         return [None] * len(records)
-    # Two devices with copies of one buffer have equal ids. But a time may be that of the receipt.
+    # Two devices with copies of one buffer have equal ids. Times are not hashed: they may be the time of receipt.
     hashes = hash_contents(
         records, [RETRY_ID, *(column.name for column in table.columns if column.type not in TIMESTAMPS)]
     )

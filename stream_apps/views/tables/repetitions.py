@@ -1,4 +1,4 @@
-"""Compares events with earlier ones that have the same identity or retry id. Pure.
+"""Compares events with earlier ones that have the same identity or retry id. All functions are pure.
 
 An event with equal values is a *repetition*, and is dropped. One with other values is a *conflict*. Only `replacements` change
 a stored event, so the table refuses a conflict, which is then kept as a dead letter.
@@ -69,7 +69,7 @@ class Retries:
     """Which events of a batch are new by their retry ids.
 
     Attributes:
-        original_ids: the ids of the earlier events because of which the others are not new.
+        original_ids: for each event that is not new, the id of the earlier event that it repeats or conflicts with.
     """
 
     is_new: Mask
@@ -81,7 +81,8 @@ def find_retries(table: SqlTable, events: pa.Table, stored: pa.Table) -> Retries
     """Compare events with the ``stored`` ones that have any of their retry ids, and with each other.
 
     A retry id only says where to look. A point of line protocol has one for its series and time, which other points may share.
-    So an event is new unless it repeats an earlier one, or has all values of that and further ones, which is a conflict.
+    So an event is new unless it repeats an earlier event, or has all of that event's values and further ones, which is a
+    conflict.
     """
     is_new = np.ones(len(events), np.bool_)
     both = pa.concat_tables([stored, events.select(stored.schema.names)])
@@ -104,9 +105,9 @@ def find_retries(table: SqlTable, events: pa.Table, stored: pa.Table) -> Retries
 
 
 def _choose_originals(table: SqlTable, rows: pa.Table, groups: I64, is_stated: Mask) -> tuple[I64, Mask]:
-    """Return for each event the row that it repeats or extends, or else its own; and whether it extends that row.
+    """Return for each event the index of the row that it repeats or extends, or else its own, and whether it extends that row.
 
-    The events are the last rows. ``is_stated`` has a line for each, and a column for each sent column of the table.
+    The events are the last of ``rows``. ``is_stated`` has a row for each event, and a column for each sent column of the table.
     """
     names = [column.name for column in table.sent_columns]
     values = np.column_stack([fingerprint_rows(rows, [name]) for name in names])

@@ -1,4 +1,4 @@
-"""Decides which events of a batch replace the earlier one with their identity. Pure.
+"""Decides which events of a batch replace the earlier event with their identity. All functions are pure.
 
 Only a record that asks for it does so, and only if its values differ. Otherwise it is a repetition, so a correction can be
 repeated. The outcome is the same as if the records had come one by one.
@@ -21,7 +21,7 @@ from fluvial.stream_apps.views.tables.sender_columns import REPLACES
 
 @dataclass(frozen=True, slots=True)
 class Replacements:
-    """The ``events`` that replace others, the ``replaced`` one for each, and the conflicts among the other events."""
+    """The ``events`` that replace others, the ``replaced`` event for each of them, and the conflicts among the other events."""
 
     events: pa.Table
     replaced: pa.Table
@@ -36,7 +36,10 @@ def asks_to_replace(events: pa.Table) -> Mask:
 
 
 def find_replacements(table: SqlTable, duplicates: pa.Table, originals: pa.Table) -> Replacements:
-    """Compare events that have a known identity. ``originals`` has for each the event that had this identity before them all."""
+    """Decide which duplicates replace an event. A duplicate is an event whose identity is already known.
+
+    ``originals`` has a row for each duplicate: the event that had its identity before all of these duplicates.
+    """
     is_asking = asks_to_replace(duplicates)
     original_ids = numbers_of(originals, ID)
     versions = pa.concat_tables([originals, duplicates.select(originals.schema.names)])
@@ -54,7 +57,7 @@ def find_replacements(table: SqlTable, duplicates: pa.Table, originals: pa.Table
 
 
 def _find_predecessors(original_ids: I64, is_chosen: Mask) -> I64:
-    """Return for each duplicate the last earlier chosen one with its original, or else that original.
+    """Return for each duplicate the last earlier chosen duplicate with the same original, or else the original itself.
 
     The results are rows of a table that has the originals and then the duplicates.
     """

@@ -12,7 +12,7 @@ from fluvial.stream_apps.views.storage.hashing import as_array
 
 # A BIGINT that all copies of an event share. The gateway sets it if no identity would recognise a retry.
 RETRY_ID = "__retry_id"
-# Comes with that column: the broker's time in epoch ms, which differs between the copies.
+# Accompanies the retry id: the broker's time in epoch ms, which differs between the copies.
 APPEND_TIME = "__append_time"
 # The names of the columns for which the sender has given no value, separated by commas. In these columns, the record has
 # null, a default or the time of receipt.
@@ -24,7 +24,7 @@ REPLACES = "__replaces"
 
 
 def find_unstated(records: pa.Table, table: SqlTable) -> Mapping[str, Mask]:
-    """Return for each of its `SqlTable.sent_columns` which records do not state it."""
+    """Return, for each column in `SqlTable.sent_columns`, a mask of the records that do not state it."""
     is_unstated = {column.name: np.zeros(len(records), np.bool_) for column in table.sent_columns}
     if UNSTATED not in records.schema.names:
         return is_unstated

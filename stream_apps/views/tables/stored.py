@@ -29,13 +29,14 @@ from fluvial.stream_apps.views.tables.widening import find_type_conflicts
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}
-# Columns of changes: the slot of the record that has caused one, and its broker time in epoch ms.
+# Columns of changes: the offset of the record that has caused the change, and its broker time in epoch ms. In a routed table, the
+# offset is the record's slot: the offset of its pack, followed by its index there.
 RECORD_OFFSET = "__record_offset"
 RECORD_TIME = "__record_time"
 # The names of the store with the rows, and of the array with the history.
 ROWS = "rows"
 HISTORY = "history"
-# Followed by the name of the key column, because it says nothing about another one.
+# In a checkpoint, the name of the key column follows this prefix, because a divisor says nothing about another column.
 KEY_DIVISOR = "key_divisor"
 DOUBTS = "doubts"
 
@@ -43,7 +44,7 @@ DOUBTS = "doubts"
 class Received(NamedTuple):
     """The changes that some records cause, as `StoredTable.apply` returns them, and the records that are refused.
 
-    ``replaced`` has the removals of the events whose place some of the added ones take, if there are any.
+    ``replaced`` has the removals of the events that added events replace, if there are any.
     """
 
     changes: pa.Table
@@ -53,13 +54,16 @@ class Received(NamedTuple):
 
 
 class StoredTable(ABC):
-    """Not thread-safe. Its rows are a function of the log, but its files also depend on how the log was fetched.
+    """The stored rows of a table in one partition. It is not thread-safe.
+
+    Its rows are a function of the log, but its files also depend on how the log was fetched.
 
     Attributes:
-        schema: that of the records that `apply` takes.
-        stores: `ROWS`, and any index.
-        key_divisor: says which keys it can have; see `key_placement`.
-        doubts: how many rows may differ from an external source, by `Doubt`. It is replaced, not changed: forks share it.
+        schema: the schema of the records that `apply` takes.
+        stores: the store with the rows, under the name `ROWS`, and any indexes.
+        key_divisor: tells which keys this partition can have, as `key_placement` explains.
+        doubts: how many rows may differ from an external source, by `Doubt`. It is never changed in place, because forks share
+            it.
     """
 
     def __init__(self, table: SqlTable, workspace: Workspace, partition: int) -> None:
@@ -91,11 +95,14 @@ class StoredTable(ABC):
 
     @abstractmethod
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
-        """Store the next records, and return the changes of each with its `RECORD_OFFSET`. Those of one id are in order."""
+        """Store the next records, and return their changes with their `RECORD_OFFSET`. The changes of one id are in order."""
 
     @abstractmethod
     def receive(self, records: pa.Table, offsets: I64) -> Received:
-        """Like `apply`, for records from the log. They may have the columns of `sender_columns`."""
+        """Store records from the log, and return their changes and the records that are refused.
+
+        The records may have the optional columns that `sender_columns` defines.
+        """
 
     @abstractmethod
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
@@ -115,10 +122,13 @@ class StoredTable(ABC):
 
     @abstractmethod
     def read_part(self, number: int, fields: Sequence[str] | None = None) -> pa.Table:
-        """Return some rows as additions, with all fields or these. The files decide where parts end, but not the order."""
+        """Return one part of the rows as additions, with all columns or only ``fields``.
+
+        The files decide where the parts end, but not the order of the rows.
+        """
 
     def read_stored_part(self, number: int, fields: Sequence[str] | None = None) -> pa.Table:
-        """Like `read_part`, but the files may also decide the order."""
+        """Return one part of the rows as additions, in any order. That can save the sort of `read_part`."""
         return self.read_part(number, fields)
 
     def _add_hidden_column(self, name: str, sql_type: str) -> None:
@@ -132,15 +142,15 @@ class StoredTable(ABC):
             self.stores[store_name].restore(arrays)
 
     def number_at(self, offset: int) -> int:
-        """Return the least number that an event at an offset of its log can have."""
+        """Return the least number that an event at an offset of the log can have. An event's id is derived from its number."""
         return self.history.event_base + (offset << self.declared.division.slot_bits)
 
     def offset_of(self, number: int) -> int:
-        """Return the offset of the event with a number. It is negative if that is from an earlier log."""
+        """Return the log offset of the event with a number. It is negative if the event is from an earlier log."""
         return (number - self.history.event_base) >> self.declared.division.slot_bits
 
     def note_keys(self, rows: pa.Table) -> None:
-        """Include the keys of rows in `key_divisor`, before these are stored."""
+        """Include the keys of rows in `key_divisor`. Call it before the rows are stored."""
         if self.declared.key in rows.schema.names:
             divisor = self.key_divisor if self.store.runs else FIRST_DIVISOR
             self.key_divisor = include_keys(divisor, rows[self.declared.key], self.partition)
@@ -181,10 +191,10 @@ class StoredTable(ABC):
         return state
 
     def reset(self, history: TableHistory) -> None:
-        """Drop all rows, and prepare for those of a history.
+        """Drop all rows, and prepare to restore rows that were stored with the given history.
 
         Raises:
-            CheckpointError: their values cannot have the declared types.
+            CheckpointError: the stored values cannot be converted to the declared types.
         """
         for conflict in find_type_conflicts(self.declared, history):
             raise CheckpointError(conflict, hint=f"use the current declarations, or {APPLY_HINT}")
@@ -194,7 +204,7 @@ class StoredTable(ABC):
         self.stores = self._open_stores()
 
     def restore(self, arrays: Arrays) -> None:
-        """Take over what `state` has returned, also with other columns. Those that are no longer declared keep their values."""
+        """Restore the result of `state`, even if the columns have changed. Columns no longer declared keep their values."""
         self.reset(TableHistory.from_json(json.loads(arrays[HISTORY].tobytes())))
         self.key_divisor = int(arrays.get(f"{KEY_DIVISOR}.{self.declared.key}", [ANY_KEY])[0])
         if DOUBTS in arrays and self.declared.has_external_changes:

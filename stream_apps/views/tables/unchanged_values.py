@@ -1,4 +1,4 @@
-"""Values that an update leaves out because they have not changed, as PostgreSQL does with large ones. Pure."""
+"""Fills in values that an update leaves out because they have not changed, as PostgreSQL does with large ones."""
 
 from collections import defaultdict
 from collections.abc import Collection

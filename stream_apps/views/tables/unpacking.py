@@ -1,4 +1,8 @@
-"""Finds the records in some packs that a stored table has not had yet. That follows from its history and its log alone."""
+"""Finds the records in some packs that a stored table has not had yet. That follows from its history and its log alone.
+
+A pack is a record of a task topic that holds many records of the table's own topic, its origin. A slot identifies one of these
+records: it is the offset of the pack, followed by the record's index there.
+"""
 
 import logging
 import math
@@ -26,7 +30,7 @@ def accept_packs(table: StoredTable, packed: PackedRecords, offsets: I64) -> I64
 
 
 def pad_offsets(offsets: Sequence[int] | I64, partitions: int) -> I64:
-    """Return offsets for at least so many partitions. Added ones begin at 0."""
+    """Return the offsets, padded to at least ``partitions`` items. Added partitions begin at 0."""
     padded = np.zeros(max(len(offsets), partitions), np.int64)
     padded[: len(offsets)] = offsets
     return padded

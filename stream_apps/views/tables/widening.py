@@ -18,8 +18,8 @@ def find_type_conflicts(table: SqlTable, history: TableHistory) -> Iterator[str]
         stored_type = history.types[column.name] if column.name in stored_columns else column.type
         if stored_type != column.type and not can_widen(parse_sql_type(stored_type), parse_sql_type(column.type)):
             yield f"column {table.name}.{column.name} is stored as {stored_type}, but declared as {column.type}"
-        for former_name in sorted(stored_columns.intersection(column.old_names)):
-            yield f"column {table.name}.{column.name} is stored under its former name {former_name}"
+        for old_name in sorted(stored_columns.intersection(column.old_names)):
+            yield f"column {table.name}.{column.name} is stored under its old name {old_name}"
 
 
 def can_widen(stored: SqlType, declared: SqlType) -> bool:
