@@ -12,8 +12,8 @@ from fluvial.sinks.bulk.schema import NotLoadedError
 
 # The protocol is internal to Cassandra, so only tested releases get streams.
 RELEASES = ("4.1.", "5.0.")
-# Gossip remembers such nodes for three days.
-_FORMER_NODE = ("LEFT", "removed")
+# Gossip remembers the nodes that have left the ring for three days.
+_DEPARTED_STATUSES = ("LEFT", "removed")
 _SELECT_GOSSIP = "SELECT address, port, host_id, status_with_port, release_version FROM system_views.gossip_info"
 
 
@@ -65,7 +65,7 @@ def read_ring(session: Any, keyspace: str) -> Ring:
     for gossip in session.execute(prepare_cached(session, _SELECT_GOSSIP)):
         node = RingNode(gossip.address, gossip.port)
         status, _, one_token = (gossip.status_with_port or "unknown").partition(",")
-        if status in _FORMER_NODE:
+        if status in _DEPARTED_STATUSES:
             continue
         if status != "NORMAL":
             raise NotLoadedError(f"{node} has the status {status}")

@@ -108,7 +108,7 @@ def sort_rows(rows: pa.Table, schema: TableSchema, base: TimeBase) -> SSTable:
 
 
 def _sort_partitions(keys: pa.Array) -> pa.Table:
-    """Return distinct keys in the order of the ring, with their tokens and their former numbers."""
+    """Return distinct keys in the order of the ring, with their tokens and their indexes before the sort."""
     tokens = np.fromiter(map(murmur3, keys.to_numpy(zero_copy_only=False)), np.int64, len(keys))
     tokens[tokens == -(2**63)] = 2**63 - 1  # Cassandra reserves the least token
     partitions = pa.table({"token": tokens, "key": keys, "number": np.arange(len(keys))})

@@ -20,8 +20,9 @@ from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE_HISTORY, attach_sources
 
-# With the name of a view behind it, this names the replaced version, which runs while the view is rebuilt. It is stored.
-FORMER_PREFIX = "former:"
+# With the name of a view behind it, this names the replaced version, which runs while the view is rebuilt.
+# Checkpoints store the prefix, so its text stays.
+REPLACED_VIEW_PREFIX = "former:"
 _NO_OFFSETS = np.zeros(0, np.int64)
 # Routed records are named by their offset in the table's topic times this, plus their partition.
 _ORIGIN_PARTITIONS = 1 << 16
@@ -115,7 +116,7 @@ class StageRebuilds:
             if own is not None and own.seed and step.source in self._skipped_by_views:
                 # Its first rows are the table's. Like the table, it removes erased ones when it reads their mark.
                 self._skipped_by_views[step.name] = self._skipped_by_views[step.source]
-        self._seeded = {owner: one for owner, one in self._seeded.items() if not owner.startswith(FORMER_PREFIX)}
+        self._seeded = {owner: one for owner, one in self._seeded.items() if not owner.startswith(REPLACED_VIEW_PREFIX)}
         self._first_offsets = {
             owner: by_topic[plan.topic][partition]
             for owner, by_topic in (first_offsets or {}).items()
@@ -141,7 +142,7 @@ class StageRebuilds:
         components = {}
         for name, component in attach_sources(snapshot["components"]).items():
             stored = component.get("generation", snapshot["generation"])
-            replaced = FORMER_PREFIX + name.removeprefix(FORMER_PREFIX)
+            replaced = REPLACED_VIEW_PREFIX + name.removeprefix(REPLACED_VIEW_PREFIX)
             is_running = not component.get(IS_LEFT_OUT) and PAUSED not in component
             if is_running and replaced in self._names and stored == self.generation(replaced):
                 components[replaced] = {**component, "owner": replaced, "head": replaced}
@@ -170,7 +171,7 @@ class StageRebuilds:
 
     def list_ended_operators(self, snapshot: Mapping[str, Any] | None) -> set[str]:
         """Return the replaced versions of views of which a checkpoint has no state."""
-        names = {name for name in self._names if name.startswith(FORMER_PREFIX)}
+        names = {name for name in self._names if name.startswith(REPLACED_VIEW_PREFIX)}
         return names.difference(self.current_components(snapshot) if snapshot and names else ())
 
     def with_seeds(

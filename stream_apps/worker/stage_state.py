@@ -11,7 +11,7 @@ from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.branch import Branch
 from fluvial.stream_apps.worker.left_out import PAUSED, Components, select_left_out
 from fluvial.stream_apps.worker.operators.protocol import Arrays
-from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX, StageRebuilds
+from fluvial.stream_apps.worker.rebuilds import REPLACED_VIEW_PREFIX, StageRebuilds
 from fluvial.stream_apps.worker.shared_state import SHARES, SOURCE, are_equal
 
 
@@ -95,7 +95,7 @@ class BranchCodec:
         if not operator.fingerprint.matches(stored["fingerprint"]):
             operator.check_libraries(stored["fingerprint"])
             # Its rows would have other values, but the write timestamps of the existing ones.
-            subject = operator.name.removeprefix(FORMER_PREFIX).replace(TABLE_PREFIX, "table ")
+            subject = operator.name.removeprefix(REPLACED_VIEW_PREFIX).replace(TABLE_PREFIX, "table ")
             raise CheckpointError(f"{subject} has changed since the last checkpoint of {self._place}", hint=APPLY_HINT)
         self.has_outdated_digests |= stored["fingerprint"] != operator.fingerprint.digest
         operator.restore(stored["arrays"])

@@ -11,7 +11,7 @@ from fluvial.stream_apps.plan.digests import SELECT_OF
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import ViewStep
 from fluvial.stream_apps.worker.encoding import TopicEncoders
-from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.worker.rebuilds import REPLACED_VIEW_PREFIX
 from fluvial.stream_apps.worker.stage_factory import StageFactory
 
 
@@ -23,7 +23,7 @@ class ReplacedViewStep(ViewStep):
 
     @property
     def name(self) -> str:
-        return FORMER_PREFIX + self.view.name
+        return REPLACED_VIEW_PREFIX + self.view.name
 
     def describe(self) -> dict[str, str]:
         return {SELECT_OF + self.name: self.view.digest}
@@ -34,7 +34,7 @@ def add_replaced_views(factory: StageFactory, running: StageFactory) -> StageFac
     steps = {step.name: step for plan in running.plans.values() for step in plan.steps if isinstance(step, ViewStep)}
     for name in factory.deployment.live_former_views:
         # A version that is itself still being built has never had the table.
-        step = steps.get(FORMER_PREFIX + name if running.deployment.is_held(name) else name)
+        step = steps.get(REPLACED_VIEW_PREFIX + name if running.deployment.is_held(name) else name)
         if step is not None and (view := _with_current_tables(step.view, factory)) is not None:
             factory = _add_view(factory, running, step.name, view)
     return factory
@@ -42,7 +42,9 @@ def add_replaced_views(factory: StageFactory, running: StageFactory) -> StageFac
 
 def add_replaced_encoders(writers: TopicEncoders, running: TopicEncoders, factory: StageFactory) -> TopicEncoders:
     """Add what previous versions need. Their rows have other schemas, so those encoders have the names of the steps."""
-    encoders = {topic: encoder for topic, encoder in running.encoders.items() if not topic.startswith(FORMER_PREFIX)}
+    encoders = {
+        topic: encoder for topic, encoder in running.encoders.items() if not topic.startswith(REPLACED_VIEW_PREFIX)
+    }
     for step in (step for plan in factory.plans.values() for step in plan.steps if isinstance(step, ReplacedViewStep)):
         encoders[step.name] = running.encoders.get(step.name, running.encoders[step.view.result_topic])
     return replace(writers, encoders={**encoders, **writers.encoders})
@@ -58,7 +60,7 @@ def _with_current_tables(view: PlannedView, factory: StageFactory) -> PlannedVie
 
 
 def _add_view(factory: StageFactory, running: StageFactory, running_name: str, view: PlannedView) -> StageFactory:
-    name = FORMER_PREFIX + view.name
+    name = REPLACED_VIEW_PREFIX + view.name
     topics = view.topics.values()
     plans = dict(factory.plans)
     for place, topic in view.topics.items():

@@ -39,7 +39,7 @@ from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.worker.operators.flush import Flush
 from fluvial.stream_apps.worker.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
-from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.worker.rebuilds import REPLACED_VIEW_PREFIX
 from fluvial.stream_apps.worker.shared_state import SOURCE, SOURCE_HISTORY
 from fluvial.stream_apps.worker.spare_thread import read_cpu_seconds
 from fluvial.stream_apps.worker.usage import PartitionUsage, Usage, ViewMeter
@@ -427,7 +427,9 @@ def _with_replaced_generations(context: OperatorContext) -> OperatorContext:
     """Return the context for the replaced version of a view. It keeps its generations, and its costs are not reported."""
     rebuilds = context.deployment.rebuilds
     replaced = {
-        name.removeprefix(FORMER_PREFIX): one for name, one in rebuilds.items() if name.startswith(FORMER_PREFIX)
+        name.removeprefix(REPLACED_VIEW_PREFIX): one
+        for name, one in rebuilds.items()
+        if name.startswith(REPLACED_VIEW_PREFIX)
     }
     deployment = replace(context.deployment, rebuilds={**rebuilds, **replaced})
     return replace(context, deployment=deployment, usage=PartitionUsage())

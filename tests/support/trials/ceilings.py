@@ -10,7 +10,7 @@ from typing import NamedTuple
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.worker.rebuilds import REPLACED_VIEW_PREFIX
 from support.all_tables import Event
 from support.trials import rides
 from support.trials.trial import PEAK_MB
@@ -105,7 +105,7 @@ def measure_state(
         sizes[array.component] += array.bytes
     for name, used_bytes in sizes.items():
         yield in_megabytes(
-            f"state of {name}", used_bytes, most_state_bytes(events, [copies[name.removeprefix(FORMER_PREFIX)]])
+            f"state of {name}", used_bytes, most_state_bytes(events, [copies[name.removeprefix(REPLACED_VIEW_PREFIX)]])
         )
 
 

@@ -49,6 +49,7 @@ class KeptGeneration:
         raised_by: what is added to ``worker.generation`` for its rows.
         version_base: is added to offsets to give their versions. It exceeds all versions of the replaced view.
         has_former_ended: whether the workers had read all input of the replaced view, and had stopped, when the edit began.
+            The name is stored, so it stays, although "former" otherwise refers to earlier releases.
     """
 
     raised_by: int
@@ -81,6 +82,7 @@ class AcceptedLoss:
         kind: "deleted": the first records of the topic. "lost": records of which its offsets show nothing, as in a topic that was
             created again. "split": a key has records in several partitions. "former": only the replaced rows lack it.
             "frozen": rows that Cassandra has lost, and whose events have expired.
+            These values are stored, so "former" stays, although it does not refer to an earlier release.
         topic: that of the table; empty for "former", and the result topic for "frozen".
         description: continues the words "it lacks".
     """
@@ -220,6 +222,7 @@ class TableRebuild(Rebuild):
         undone_deletions: the statements and imports whose marks and records no longer count.
         moved_seed: the seed of its last resize, if only resizes have ever given it seeds.
         former_tasks: while it waits, how the views of a snapshot can reach its seeds again if the command is interrupted.
+            It describes the replaced tasks. The name is stored, so it stays.
     """
 
     keeps_below: int = 0
@@ -253,7 +256,7 @@ class DeploymentRecord:
         recorded_generation: the setting ``worker.generation`` to which the rebuilds refer.
         revision: grows whenever services have to follow a change.
         reloads: how many of the last revisions they can follow without a restart.
-        live_former_views: the held views whose replaced versions go on updating their tables.
+        live_former_views: the held views whose replaced versions go on updating their tables. The name is stored, so it stays.
         is_altering: the topics, schemas and tables of the new declarations may not exist yet.
         retentions: the retention of each table that the user has accepted, in ms. 0 is unlimited.
         required_columns: the columns that edits have made NOT NULL, by table. Workers enforce them before they get the edit.

@@ -16,7 +16,7 @@ from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.log.bounds import Log, read_logs
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, name_shared_shuffle, read_shuffle_starts
 from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT
-from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX, drop_moved_components, list_needed_seeds
+from fluvial.stream_apps.worker.rebuilds import REPLACED_VIEW_PREFIX, drop_moved_components, list_needed_seeds
 
 
 class StoredOperator(NamedTuple):
@@ -73,7 +73,7 @@ class Deployed:
         for place, manifest in self.manifests.items():
             for component in manifest.values["components"].values():
                 state = _describe_component(place, component)
-                is_replaced = component["owner"].startswith(FORMER_PREFIX)
+                is_replaced = component["owner"].startswith(REPLACED_VIEW_PREFIX)
                 if not is_replaced and state.raised_by == self.deployment.raised_by(component["owner"]):
                     states.setdefault(component["owner"], []).append(state)
         return states

@@ -17,7 +17,7 @@ from fluvial.stream_apps.views.messages.expiry_marks import compute_horizon
 from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT
-from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.worker.rebuilds import REPLACED_VIEW_PREFIX
 
 
 def list_other_declarations(snapshot: Snapshot, catalog: Catalog) -> Iterator[str]:
@@ -45,7 +45,7 @@ def _list_digests(snapshot: Snapshot) -> dict[str, str]:
         name: component["fingerprint"]
         for checkpoint in snapshot.checkpoints
         for name, component in checkpoint.state["components"].items()
-        if not (component.get(IS_LEFT_OUT) or name.startswith(FORMER_PREFIX) or deployment.is_removed(name))
+        if not (component.get(IS_LEFT_OUT) or name.startswith(REPLACED_VIEW_PREFIX) or deployment.is_removed(name))
         if component["generation"] >= deployment.generation(name)
     }
 

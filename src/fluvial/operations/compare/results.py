@@ -13,6 +13,7 @@ class ColumnDifference:
     """In how many of the rows that both versions have a column gets another value. A missing column counts as null.
 
     ``former_name`` and ``former_type`` describe the deployed column, and are None for a new one. A dropped one has no ``type``.
+    These two names are documented fields of the JSON output, so they stay.
     """
 
     name: str

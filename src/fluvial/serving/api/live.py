@@ -155,10 +155,10 @@ class LiveHub:
             await self._leave(table, feed)
 
     async def replace_source(self, source: LiveSource) -> None:
-        """Continue with other declarations. The streams of changed views end, because their readers know the former columns."""
-        former_source = self.source
+        """Continue with other declarations. The streams of changed views end, because their readers know the old columns."""
+        previous_source = self.source
         self.source = source
-        changed = [table for table in self._tables if source.identify(table) != former_source.identify(table)]
+        changed = [table for table in self._tables if source.identify(table) != previous_source.identify(table)]
         for feed in [self._tables.pop(table) for table in changed]:
             feed.error = TransportError("the view has changed")
             for subscriber in feed.subscribers:

@@ -28,7 +28,7 @@ from fluvial.serving.api.row_versions import RowVersions, SnapshotTooLargeError
 
 log = logging.getLogger(__name__)
 
-# How long a stream may stay with the former version of a view after the switch, apart from the wait for its next event.
+# How long a stream may stay with the replaced version of a view after the switch, apart from the wait for its next event.
 GENERATION_SECONDS = 2.0
 CHANGED = "the view has changed"
 MISSED = "changes are no longer in the log"
@@ -40,7 +40,7 @@ class StreamEndedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ViewGeneration:
-    """The newest generation of a view. While it ``is_held``, readers still get the rows of the former one."""
+    """The newest generation of a view. While it ``is_held``, readers still get the rows of the previous one."""
 
     number: int
     is_held: bool = False

@@ -166,7 +166,7 @@ class CassandraReader:
         return list_alert_ranges(self._session, self._keyspace)
 
     def alert_rules(self, catalog: Catalog) -> tuple[str, ...]:
-        """Return the declared alert rules, and former ones that have alerts."""
+        """Return the declared alert rules, and the removed rules that still have alerts."""
         declared = set(catalog.alert_sources)
         return tuple(sorted(declared | set(rules_with_alerts(self._session, self._keyspace))))
 

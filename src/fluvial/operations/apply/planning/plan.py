@@ -48,7 +48,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.shuffle_schemas import SHUFFLE_SUFFIX
 from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, decode_positions
-from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.worker.rebuilds import REPLACED_VIEW_PREFIX
 
 
 def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | None = None) -> ChangePlan:
@@ -372,7 +372,7 @@ class _ChangePlanner:
             return set()
         positions = GroupProgress(self._settings.kafka).positions(self._settings.worker.group, topics)
         names = {name for position in positions for name in decode_positions(position.metadata)}
-        return {name for name in names if name != MORE_VIEWS and not name.startswith(FORMER_PREFIX)}
+        return {name for name in names if name != MORE_VIEWS and not name.startswith(REPLACED_VIEW_PREFIX)}
 
     def _tables_to_drop(self, removed: Sequence[str]) -> list[str]:
         earlier = [name for name, rebuild in self._deployment.rebuilds.items() if rebuild.status == "removed"]

@@ -75,8 +75,8 @@ class Run:
         self.settings = with_kept_partitions(settings, self.catalog)
         self.report = report
         self.can_reload = can_reload(plan, self.catalog)
-        live_former_views = list_live_replaced_views(plan, self.catalog) if self.can_reload else ()
-        self.deployment = replace(plan.deployment, live_former_views=live_former_views)
+        live_replaced_views = list_live_replaced_views(plan, self.catalog) if self.can_reload else ()
+        self.deployment = replace(plan.deployment, live_former_views=live_replaced_views)
         self.plan = replace(plan, deployment=self.deployment)
         self.unstored_declarations: AppliedDeclarations | None = None
         self.journal = Journal(settings)

@@ -59,7 +59,7 @@ class PublishDifferences(Step[Run]):
             checkpoints = DeployedCheckpoints(run.settings, run.deployment)
             for view in self.views:
                 held_rows = HeldRows(run, view, checkpoints)
-                deleted_count = held_rows.publish_differences(has_former_ended=view.name in ended_names)
+                deleted_count = held_rows.publish_differences(has_replaced_view_ended=view.name in ended_names)
                 run.applied.deleted_rows[view.name] = deleted_count
                 if view.name not in ended_names:
                     run.applied.notes.append(

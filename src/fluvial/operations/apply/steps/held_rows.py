@@ -57,7 +57,7 @@ from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.worker.encoding import encode_output
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.stream_apps.worker.output import publish_output
-from fluvial.stream_apps.worker.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.worker.rebuilds import REPLACED_VIEW_PREFIX
 
 
 class RowDifferences:
@@ -127,7 +127,7 @@ def list_ended_views(run: Run, views: Sequence[PlannedView]) -> set[str]:
 
     def has_ended_in(view: PlannedView, topic: str) -> bool:
         manifests = deployed.checkpoints_of(topic).values()
-        components = (manifest.values["components"].get(FORMER_PREFIX + view.name, {}) for manifest in manifests)
+        components = (manifest.values["components"].get(REPLACED_VIEW_PREFIX + view.name, {}) for manifest in manifests)
         generations = [component.get(SWITCHED_TO) for component in components]
         return generations.count(run.deployment.generation(view.name)) == len(deployed.log(topic).end_offsets)
 
@@ -158,7 +158,7 @@ class HeldRows:
         self._first_offset = self._version_base + view.division.version_base
         self._oversized: list[ViewChanges] = []
 
-    def publish_differences(self, *, has_former_ended: bool) -> int:
+    def publish_differences(self, *, has_replaced_view_ended: bool) -> int:
         """Publish the changed rows and the deletions, and return the number of deleted rows.
 
         Unless the old version is known to have ended, it may still publish something, so equal rows are written again too.
@@ -170,7 +170,7 @@ class HeldRows:
                 differences.add_new_rows(entries.filter(~find_expired(self._view.layout, entries, now_ms)))
             for entries in self._read_published():
                 differences.add_replaceable_rows(entries.filter(self._find_replaceable(entries)))
-                if has_former_ended:
+                if has_replaced_view_ended:
                     differences.add_trusted_rows(entries)
             return asyncio.run(self._publish(differences))
 

@@ -257,7 +257,7 @@ class ViewReader:
 
 
 def _is_usable(history: RowHistory, layout: ViewLayout) -> bool:
-    """During a rebuild, Cassandra has rows of two generations, or only those of the former one."""
+    """During a rebuild, Cassandra has rows of two generations, or only the rows of the previous generation."""
     if history.gap or not history.is_settled:
         return False
     saved = history.saved
