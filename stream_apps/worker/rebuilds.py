@@ -139,7 +139,7 @@ class StageRebuilds:
         Raises:
             CheckpointError: one is of a rebuild that the record lacks, so new rows would lose against the table's.
         """
-        components = {}
+        components: dict[str, Mapping[str, Any]] = {}
         for name, component in attach_sources(snapshot["components"]).items():
             stored = component.get("generation", snapshot["generation"])
             replaced = REPLACED_VIEW_PREFIX + name.removeprefix(REPLACED_VIEW_PREFIX)

@@ -175,7 +175,8 @@ class Routers(WorkerExtension):
         self._require_task(state)
         topic = state.tp.topic
         is_live = state in self._running and not self._running[state].router.unrouted
-        tasks = {record.partition for record in records if is_live and record.value is not None}
+        packs = [record for record in records if is_live and record.value is not None]
+        tasks = {pack.partition for pack in packs if pack.partition is not None}
         marks = [
             mark for extension in self._context.extensions for mark in extension.list_marks_for_packs(topic, tasks)
         ]

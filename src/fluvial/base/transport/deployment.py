@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import partial
-from typing import Any, Literal, Self, cast
+from typing import Any, Literal, Self
 
 from fluvial.base.formats.division import Division
 from fluvial.base.formats.versions import DEPLOYMENT_RECORD
@@ -458,7 +458,7 @@ def _build[Kind: DeploymentRecord | Rebuild | RebuildInput](
     """Return a dataclass with those of the stored and the decoded attributes that it has. Lists become tuples."""
     values = {name: tuple(value) if isinstance(value, list) else value for name, value in stored.items()} | decoded
     arguments: dict[str, Any] = {one.name: values[one.name] for one in fields(kind) if one.name in values}
-    return cast(Kind, kind(**arguments))
+    return kind(**arguments)
 
 
 def open_worker_records(settings: Settings) -> ControlTopic[Any]:

@@ -114,7 +114,7 @@ WAIT = Field(
     le=300,
     description="first wait, for at most so many seconds, until views and external tables have all that is acknowledged now",
 )
-VALUES = Field(
+VALUES: Values = Field(
     "native", description="text writes numbers and bytes as SQL prints them, with all digits, `nan` and `inf`"
 )
 _CURSOR = Field(None, max_length=16_384, description="`next` of the previous response")
