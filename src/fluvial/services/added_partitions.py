@@ -1,4 +1,9 @@
-"""Lets workers and sinks wait for `fluvial apply` when a topic gets more partitions, instead of exiting."""
+"""Lets workers and sinks wait for `fluvial apply` when a topic gets more partitions, instead of exiting.
+
+`fluvial.services.deployed` uses it after an error, to tell such a change of the deployment from a real failure. A revision is a
+numbered state of the deployment record, which `fluvial apply` writes. A division is one way to divide keys among tasks; each
+resize makes a new one.
+"""
 
 import asyncio
 import logging
@@ -12,12 +17,17 @@ from fluvial.settings import Settings
 
 log = logging.getLogger(__name__)
 
-# In the deployment topic. Its value is the revision in which workers have left their group in order to wait.
+# A record key in the deployment topic. Its value is the revision in which workers have left their group in order to wait.
 WAITING_KEY = "waiting-workers"
 
 
 class PartitionWatch:
-    """Remembers how many partitions each input had when the service began to read it. Creating it blocks."""
+    """Remembers how many partitions each input topic had when the service began to read it. Creating it blocks.
+
+    Attributes:
+        first_deployment: the deployment record with which the service started.
+        revision: the newest revision that the service has followed.
+    """
 
     def __init__(self, revision: Revision) -> None:
         self._counts = _count_partitions(revision)
@@ -33,7 +43,7 @@ class PartitionWatch:
         """Return whether an error may be about a resize, or about a revision that the service has not followed. Blocking."""
         with suppress(FluvialError):
             recorded = read_deployment(self.revision.settings)
-            # Without its topic, the record is empty, and so has another division too.
+            # If the deployment topic is missing, the record is empty. Its division then differs too, without a resize.
             is_newer = recorded.revision > self.first_deployment.revision
             was_resized = is_newer and recorded.division != self.first_deployment.division
             return was_resized or recorded.revision > self.revision.deployment.revision
@@ -54,7 +64,7 @@ def _count_partitions(revision: Revision) -> dict[str, int]:
 
 
 def announce_waiting_workers(settings: Settings, revision: int) -> None:
-    """Tell `fluvial apply` that it need not do their work. Blocking."""
+    """Record that workers only wait for the next revision, so that `fluvial apply` need not run their views itself. Blocking."""
     try:
         open_worker_records(settings).write({WAITING_KEY: revision})
     except FluvialError as error:

@@ -1,4 +1,9 @@
-"""``fluvial api`` as a process: Cassandra, result topics, keys, the web page, and an orderly shutdown."""
+"""The process ``fluvial api``, which serves the read API and the web page.
+
+This module connects to Cassandra and Kafka, assembles the parts from `fluvial.serving.api`, and runs the HTTP server and the
+optional MySQL server until a signal arrives. It replaces the parts that depend on declarations when `fluvial apply` changes them.
+It also provides the readiness check, the metrics, and a cached status of the deployment.
+"""
 
 import asyncio
 import gc
@@ -56,10 +61,12 @@ log = logging.getLogger(__name__)
 READY_SECONDS = 3.0
 # Readiness requests need no key, so they share one query within this time.
 READY_CACHE_SECONDS = 1.0
+# How long the status of the deployment is cached.
 REFRESH_SECONDS = 2.0
-# Objects of a few responses. Python's default of 700 is exceeded within one response.
+# The garbage collector's threshold: about the number of objects in a few responses. Python's default of 700 is exceeded within
+# one response.
 GC_THRESHOLD = 50_000
-# After each of its system calls, a lookup waits so long for a thread that scans. Python's default is 5 ms.
+# The GIL's switch interval. After each system call, a lookup waits this long for a thread that scans. Python's default is 5 ms.
 SWITCH_SECONDS = 0.0001
 
 
@@ -132,7 +139,11 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
 
 
 def _choose_finished(deployment: DeploymentRecord, applied: AppliedDeclarations) -> AppliedDeclarations | None:
-    """The text of a view decides which API keys may read it, so it must not count before its table has the new rows."""
+    """Return the declarations to adopt; None while an edited view is still being rebuilt.
+
+    The SQL of a view decides which API keys may read it, so the new SQL must not apply before the view's Cassandra table has the
+    new rows.
+    """
     is_rebuilding = any(rebuild.is_unfinished for rebuild in deployment.rebuilds.values() if rebuild.earlier_digests)
     return None if is_rebuilding else applied
 
@@ -148,7 +159,7 @@ def _warn_without_keys(api_settings: ApiSettings) -> None:
 
 
 def _declare(api: Api, reader: CassandraReader, session: Any, settings: Settings, catalog: Catalog) -> None:
-    """Set what the next requests know of the declarations."""
+    """Replace the parts of the API that depend on the declarations. Later requests use the new parts."""
     api.access_control.by_id = series_by_id(catalog, settings.gateway.pseudonyms)
     api.rules = partial(reader.alert_rules, catalog)
     api.declaration = describe_declaration(settings, catalog)
@@ -158,7 +169,7 @@ def _declare(api: Api, reader: CassandraReader, session: Any, settings: Settings
 
 
 def _mysql_server(api: Api, statements: StatementRunner, api_settings: ApiSettings) -> AbstractAsyncContextManager[Any]:
-    """Return what serves the MySQL protocol during a block, if the settings have an address for it.
+    """Return a context manager that serves the MySQL protocol, or does nothing if ``api.mysql_url`` is not set.
 
     Raises:
         SettingsError: its packages are not installed.
@@ -194,7 +205,13 @@ def build_api(
     status: Callable[[], Any] | None,
     rules: Callable[[], tuple[str, ...]],
 ) -> Api:
-    """Create the API from its parts."""
+    """Create the state that all routes share.
+
+    Args:
+        live: serves the streams of changed rows; None if there are no such streams.
+        status: returns the status of the deployment; None if it is not monitored.
+        rules: returns the names of the alert rules.
+    """
     configured = api_settings.secret("cursor_secret")
     secret = secrets.token_bytes(32) if configured is None else configured.encode()
 
@@ -254,7 +271,7 @@ class CachedDeploymentStatus:
             self._lock.release()
 
     def replace_observer(self, observer: DeploymentObserver) -> None:
-        """Continue with other declarations. Blocking."""
+        """Use the observer of changed declarations from now on, and close the previous observer. Blocking."""
         with self._lock:
             self._look.close()
             self._look = observer

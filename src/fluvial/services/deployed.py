@@ -1,4 +1,9 @@
-"""Run a worker or sink with what is deployed, and follow its changes."""
+"""Runs a worker or sink with the deployed declarations, and keeps it running across `fluvial apply`.
+
+A revision is a numbered state of the deployment record. The service follows a new revision in place if it can, and otherwise the
+process restarts. The process idles, and reports that it is not ready, while all tables and views are left out (which means that
+the service must not run them now), or while a topic with added partitions waits for `fluvial apply`.
+"""
 
 import logging
 from collections.abc import Sequence
@@ -17,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 def run_deployed(settings: Settings, catalog: Catalog, name: str, service: Service) -> None:
-    """Run a service until it ends. See `Reloader` and `run_service`.
+    """Run a service until a signal or an error ends it. ``name`` is the kind of service, such as "sink".
 
     Raises:
         ChangeError: a view has changed without `fluvial apply`.
@@ -36,7 +41,7 @@ def run_deployed(settings: Settings, catalog: Catalog, name: str, service: Servi
         run_service(settings, reloader.run(run_watched), reloader.wait_for_restart)
         return
     except FluvialError as error:
-        # Many checks can be the first to notice them, so the error does not decide.
+        # Added partitions and missed revisions cause many kinds of errors, so ask Kafka instead of examining the error.
         topics = partitions.list_grown_topics()
         if not topics and not partitions.has_missed_change():
             raise

@@ -1,4 +1,4 @@
-"""The encoders of a stage's output, with the ids of their registered schemas."""
+"""Creates the Avro encoders for the records that a worker publishes, with the schema ids from the registry."""
 
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
@@ -10,7 +10,7 @@ from fluvial.stream_apps.worker.encoding import TopicEncoders
 
 
 def topic_encoders(plans: dict[str, TopicPlan], catalog: Catalog, registry: Registry) -> TopicEncoders:
-    """Return the encoders of all that these plans publish.
+    """Return the encoders of the output topics, alerts and dead letters of some plans. ``plans`` is by input topic.
 
     Raises:
         SchemaError: a schema is not registered.

@@ -1,4 +1,8 @@
-"""The copiers of external topics: as the process ``fluvial copier``, and as a part of ``fluvial run``."""
+"""Runs the copiers of external topics: as the process ``fluvial copier``, and as a part of ``fluvial run``.
+
+An external topic belongs to another system. A copier reads that topic, its source, and writes the converted records to a topic of
+fluvial, the copy. Tables read the copy.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -25,7 +29,7 @@ from fluvial.stream_apps.plan.graph import DEAD_LETTER, Catalog
 if TYPE_CHECKING:
     from fluvial.producers.external.copier import Copier
 
-# Copiers are slow to import, so only deployments with external topics do that.
+# Copiers are slow to import, so the functions below import them only if there are external topics.
 
 
 class Copiers:
@@ -91,7 +95,9 @@ class Copiers:
 async def open_copiers(
     settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None = None
 ) -> AsyncIterator[Copiers]:
-    """Provide the copiers, and stop them afterwards. ``from_available`` are gaps in their sources that may be skipped.
+    """Provide the copiers during a block, and stop them afterwards.
+
+    ``from_available`` names the gaps in the sources (records that Kafka has deleted unread) that the user allows to be skipped.
 
     Raises:
         FluvialError: a declaration cannot work, or a topic or schema is missing.
@@ -120,7 +126,7 @@ async def open_copiers(
 
 
 def new_letter_writer(registry: Registry, topic: str) -> DatumWriter:
-    """Return the writer for the dead letters of a copy's source.
+    """Return the encoder of dead letters for source records that cannot be converted. ``topic`` is the copy.
 
     Raises:
         SchemaError: their schema is not registered.

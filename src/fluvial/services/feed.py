@@ -1,4 +1,9 @@
-"""``fluvial feed`` as a process: source, topics, schemas, publisher and signals."""
+"""The process ``fluvial feed``, which publishes the posts of a public stream to Kafka.
+
+A source is Bluesky, Mastodon, Wikimedia, or NDJSON from a file or command. This module creates the source, the missing topics and
+the validators, which check, pseudonymize and encode events. It then runs a `FeedConnector`. That connector stores a cursor, its
+position in the source, so that the next start continues there.
+"""
 
 import asyncio
 import logging
@@ -31,6 +36,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 log = logging.getLogger(__name__)
 
+# After a signal, Kafka gets this long to acknowledge the remaining records.
 ENDING_SECONDS = 5.0
 POSTS_TOPIC = "social.posts"
 JETSTREAM2 = "wss://jetstream.us-east.bsky.network/xrpc/network.bsky.jetstream.subscribeEvents"
@@ -53,7 +59,7 @@ def source_of(
     jetstream: Literal[1, 2] = 1,
     contact: str | None = None,
 ) -> FeedSource:
-    """Return a feed's source.
+    """Return the source that the options of ``fluvial feed`` describe. ``kind`` is "ndjson" or a key of `URLS`.
 
     Raises:
         SettingsError: an option is missing, or belongs to another kind of feed.
@@ -92,7 +98,7 @@ async def run_feed(
     report: Callable[[Counter[str]], None],
     table_name: str | None = None,
 ) -> FeedConnector:
-    """Publish a feed until SIGINT or SIGTERM, or until the source ends; return the feeder with its counts.
+    """Publish a feed until SIGINT or SIGTERM, or until the source ends; return the connector with its counts.
 
     ``table_name`` names a changing table that also gets the posts, edits and deletions.
 
@@ -145,7 +151,7 @@ async def _run_connector(
 
 
 def feed_metrics(feed: str, counts: Mapping[str, int]) -> Iterator[MetricFamily]:
-    """Yield a feeder's counts as metrics."""
+    """Yield a connector's counts as metrics."""
     outcomes = ("post", "edit", "deletion", "other", "unreadable", "rejected", "repeated")
     yield MetricFamily(metrics.FEED_POSTS, {(feed, o): counts[o] for o in outcomes})
     yield MetricFamily(metrics.FEED_BREAKS, {(feed, kind): counts[kind] for kind in ("reconnected", "gaps")})

@@ -1,4 +1,8 @@
-"""Lets gateways, APIs and copiers follow the declarations that `fluvial apply` stores."""
+"""Lets gateways, APIs and copiers follow the declarations that `fluvial apply` stores.
+
+A background task watches the deployment record, whose numbered states are called revisions. The service passes two functions:
+`Choose` decides which stored declarations it may use, and `Switch` puts their catalog into effect.
+"""
 
 import asyncio
 import logging
@@ -17,7 +21,7 @@ log = logging.getLogger(__name__)
 
 # Returns the declarations that a service may use in a revision; None if it must keep its present ones.
 Choose = Callable[[DeploymentRecord, AppliedDeclarations], AppliedDeclarations | None]
-# Gets the present catalog and the next one.
+# Makes a service use changed declarations. The arguments are the present catalog and the next one.
 Switch = Callable[[Catalog, Catalog], Awaitable[None]]
 
 
@@ -25,7 +29,10 @@ Switch = Callable[[Catalog, Catalog], Awaitable[None]]
 async def following_declarations(
     settings: Settings, catalog: Catalog, choose: Choose, switch: Switch
 ) -> AsyncIterator[None]:
-    """Call ``switch`` after each change. If it fails, the service goes on, and it is called again within seconds."""
+    """Call ``switch`` whenever the chosen declarations change during a block.
+
+    If ``switch`` fails, the service goes on, and ``switch`` is called again within seconds.
+    """
     task = asyncio.create_task(_follow(settings, catalog, choose, switch))
     try:
         yield

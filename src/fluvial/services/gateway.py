@@ -1,4 +1,9 @@
-"""``fluvial gateway`` as a process: topics, registry, publisher, keys, HTTP, gRPC, MQTT, and an orderly shutdown."""
+"""The process ``fluvial gateway``, which receives events from devices and publishes them to Kafka.
+
+An HTTP server, a gRPC server and an optional MQTT bridge (a client that subscribes to a broker) share one `IngestService`. That
+service has a validator for each table's topic, which checks, pseudonymizes and encodes events. This module checks the settings,
+connects these parts, replaces validators when `fluvial apply` changes tables, and shuts everything down in order.
+"""
 
 import asyncio
 import contextlib
@@ -49,8 +54,9 @@ log = logging.getLogger(__name__)
 READY_TIMEOUT_SECONDS = 5.0
 # Readiness requests need no key, so they share one request to Kafka within this time.
 READY_SECONDS = 1.0
-# Small requests have been collected already, before their check.
+# The producer lingers only briefly, because small requests are already combined before they are validated.
 LINGER_MS = 5
+# At a shutdown: how long to wait for Kafka's last acknowledgements, and for the MQTT bridge.
 ABANDON_SECONDS = 2.0
 BRIDGE_SECONDS = 5.0
 
@@ -62,7 +68,7 @@ class GatewayError(FluvialError):
 async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | None = None) -> None:
     """Serve until SIGINT or SIGTERM. Then reject new requests, complete current ones, and return.
 
-    For ``key_digest``, see `authenticator`.
+    ``key_digest`` is the digest of a further API key, which is in no file and may publish to all topics.
 
     Raises:
         GatewayError, SettingsError: an address is in use or not safe without keys, or the producer has failed
@@ -155,10 +161,10 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
                 # Removed tables stay: MQTT routes and requests in progress may refer to them.
                 validators = {**ingest.topics, **changed}
                 if gateway.mqtt_url is not None:
-                    gateway_routes(gateway, _list_fields(validators))  # they may need a removed column
+                    gateway_routes(gateway, _list_fields(validators))  # raises if a route needs a removed column
                 ingest.topics = validators
                 table_watch.add_tables(edited)
-                # `fluvial apply` may delete their topics, which must not make the gateway unready.
+                # `fluvial apply` may delete the topics of removed tables, which must not make the gateway unready.
                 full_names.intersection_update(edited.event_topics)
 
             async with (
@@ -170,8 +176,8 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
                 broken = asyncio.create_task(publisher.broken.wait())
                 await _serve(http, gateway, {broken, *([bridging] if bridging else [])}, close)
                 broken.cancel()
-            # The clients have received "outcome unknown". Kafka may be unreachable for longer than a shutdown
-            # may take.
+            # Clients whose events are still unacknowledged have received "outcome unknown". The wait is short, because Kafka may
+            # be unreachable for longer than a shutdown may take.
             await publisher.flush_or_abandon(ABANDON_SECONDS)
             if publisher.fatal is not None:
                 raise GatewayError(f"the producer has failed for good: {publisher.fatal}", hint="restart the gateway")
@@ -179,7 +185,10 @@ async def run_gateway(settings: Settings, catalog: Catalog, key_digest: str | No
 
 
 def _build_validators(settings: Settings, catalog: Catalog, registry: Registry) -> dict[str, EventValidator]:
-    """Without the deployment's pseudonym keys, only the topics that need them are unavailable. Blocking."""
+    """Return the validators of all event topics. Blocking.
+
+    If the gateway lacks the deployment's pseudonym keys, only the topics that need these keys refuse events.
+    """
     try:
         claim_pseudonym_keys(settings, catalog.event_topics)
     except (PseudonymKeyError, ProvisioningError) as error:
@@ -321,7 +330,7 @@ async def _serve(
     vital: "set[asyncio.Task[Any]]",
     close: Callable[[], Awaitable[None]],
 ) -> None:
-    """Serve until stopped or until a vital task ends. Then complete current requests, and close HTTP and gRPC."""
+    """Serve until a signal arrives or one of the ``vital`` tasks ends. Then complete current requests, and call ``close``."""
 
     async def end(stop: asyncio.Event) -> None:
         waiting = asyncio.create_task(stop.wait())
@@ -350,6 +359,7 @@ async def _close_after(ending: "asyncio.Task[None]", close: Callable[[], Awaitab
 
 
 def _bind(rpc: Any, gateway: GatewaySettings) -> int:
+    """Bind the gRPC server to its address, and return the port."""
     try:
         if gateway.tls_cert and gateway.tls_key:
             ca = gateway.tls_client_ca.read_bytes() if gateway.tls_client_ca else None
@@ -365,6 +375,7 @@ def _bind(rpc: Any, gateway: GatewaySettings) -> int:
 
 
 def _check(gateway: GatewaySettings) -> None:
+    """Raise a `SettingsError` if an address or the TLS settings are invalid, or not safe without API keys."""
     url = urlsplit(gateway.http_url)
     if url.scheme != ("https" if gateway.tls_cert else "http") or url.hostname is None or url.port is None:
         raise SettingsError(

@@ -1,4 +1,9 @@
-"""The life of a service: signals, draining, rotated secrets, cached readiness, the limit of open files."""
+"""Starts, stops and restarts the process of a service. The modules of all services use it.
+
+`stop_on_signal` and `run_apps` turn signals into an orderly shutdown of Faust apps. `run_service` executes the command again when
+a certificate or password is rotated, or when its caller reports another change. The module also collects the metrics of workers
+and sinks, caches readiness checks, and raises the limit of open files.
+"""
 
 import asyncio
 import gc
@@ -29,12 +34,14 @@ if TYPE_CHECKING:
     from fluvial.stream_apps.worker.app import Worker
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
+# The mean time between checks for changed certificates and passwords.
 ROTATION_SECONDS = 30.0
 # How long the tasks and threads of a service that has ended may take to finish.
 EXIT_SECONDS = 90.0
-# Commands start with a high threshold. Running services need a low one, because a reference cycle can keep a whole batch.
+# Commands start with a high threshold of the garbage collector. Running services need a low one, because a reference cycle can
+# keep a whole batch.
 GC_THRESHOLD = 700
-# Each router has clients of its own, so the usual limit of 1,024 would restrict the number of tables.
+# The router of each table has Kafka clients of its own, so the usual limit of 1,024 would restrict the number of tables.
 SERVICE_OPEN_FILES = 1 << 16
 # The files that a server has open besides its clients' connections: libraries, logs, Kafka and Cassandra.
 SPARE_FILES = 256
@@ -49,7 +56,10 @@ _stop_events: list[asyncio.Event] = []
 
 
 def owns_process() -> bool:
-    """Return whether a service may handle signals and tune the process. In another program, it runs in a thread of its own."""
+    """Return whether a service may handle signals and tune the process.
+
+    A service that is embedded in another program runs in a thread of its own, and may not.
+    """
     return threading.current_thread() is threading.main_thread()
 
 
@@ -60,7 +70,10 @@ def _set_newest_stop_event() -> None:
 
 @contextmanager
 def stop_on_signal() -> Iterator[asyncio.Event]:
-    """Yield an event that SIGINT and SIGTERM set while the block runs; of several blocks, in the newest. Needs an event loop."""
+    """Yield an event that SIGINT and SIGTERM set while the block runs.
+
+    If several blocks are open, a signal only sets the event of the newest. It needs a running event loop.
+    """
     stop = asyncio.Event()
     if not owns_process():
         yield stop
@@ -73,7 +86,7 @@ def stop_on_signal() -> Iterator[asyncio.Event]:
         yield stop
     finally:
         _stop_events.remove(stop)
-        # An init system may signal all processes of a service. The signal of their supervisor is then the second.
+        # An init system may signal all processes of a service. Their supervisor then sends a second signal, so the handlers stay.
         expects_repetition = stop.is_set() and is_supervised()
         for number in () if _stop_events or expects_repetition else SIGNALS:
             loop.remove_signal_handler(number)
@@ -120,7 +133,8 @@ async def run_apps(apps: "Sequence[BatchApp]", *until: Awaitable[object]) -> Non
                 log.info("starting %s", ", ".join(str(app.conf.id) for app in apps))
                 ends.append(asyncio.create_task(stop.wait()))
                 done, _ = await asyncio.wait([*running, *ends], return_when=asyncio.FIRST_COMPLETED)
-        # What waits for an app also fails when that app crashes, and may do so first. The app has the cause.
+        # A task that waits for an app fails too when the app crashes, and may fail first. Report the app's error, which is the
+        # cause.
         for app in apps:
             if app.failure is not None:
                 raise app.failure
@@ -229,7 +243,7 @@ class _Restart:
 
 
 async def _rotation(files: Sequence[Path], first: bytes) -> str:
-    """Wait until the files differ from their ``first`` digest."""
+    """Wait until the files differ from their ``first`` digest and have stopped changing. Return the reason for a restart."""
     latest = first
     housekeeping = Housekeeping(log, "a changed certificate or password cannot be noticed at present")
     while True:

@@ -1,6 +1,7 @@
-"""``fluvial run --serve``: a supervisor runs `run`, the gateway and the API, for this machine only.
+"""``fluvial run --serve``: runs `fluvial run`, the gateway and the API together, on loopback addresses only.
 
-They stay separate processes, so each follows `fluvial apply` and restarts itself as it does alone.
+This module chooses free ports and a temporary API key, and starts the three commands under a supervisor. They stay separate
+processes, so each follows `fluvial apply` and restarts itself as it does when it runs alone.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from fluvial.services.processes import ChildProcess, Supervisor, build_command
 from fluvial.settings import Settings
 
 READY_POLL_SECONDS = 0.2
-# The defaults are meant for fleets of devices, and need more open files than some machines allow.
+# The defaults of `max_connections` are meant for fleets of devices, and need more open files than some machines allow.
 LOCAL_CONNECTIONS = 1_000
 _SEPARATE_COMMANDS = "or run `fluvial run`, `fluvial gateway` and `fluvial api` separately"
 
@@ -70,7 +71,7 @@ def choose_access(settings: Settings) -> LocalAccess:
 
 
 def choose_api_auth(settings: Settings) -> str:
-    """Return the value of ``api.auth``. The page of a first trial needs no key, unless the user has asked for that."""
+    """Return the value of ``api.auth``: "none" unless the user has set it, so that a first trial needs no API key."""
     return settings.api.auth if "auth" in settings.api.model_fields_set else "none"
 
 

@@ -1,4 +1,7 @@
-"""Settings of the memory allocator for services that process large batches."""
+"""Tunes the memory allocators of glibc and Arrow for services that process large batches.
+
+All threads share one heap, and a background thread regularly trims it, which means returning its free pages to the system.
+"""
 
 import ctypes
 import functools
@@ -12,11 +15,11 @@ from collections.abc import Callable
 from fluvial.services.lifecycle import owns_process
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
-# The greatest threshold that glibc accepts.
+# Smaller blocks come from the heap instead of mmap. This is the greatest threshold that glibc accepts.
 LARGEST_HEAP_BLOCK = 32 << 20
-# The next batches take their pages again, so this must be rare in relation to the work. It is CPU time.
+# The CPU time between trims. The next batches must fetch the returned pages again, so trims must be rare in relation to the work.
 TRIM_SECONDS = 10.0
-# A process that has little to do, or shares its core with others, still trims after so many times as long.
+# A process that has little to do, or shares its core with others, still trims after this many times `TRIM_SECONDS` of real time.
 MAX_TRIM_INTERVALS = 6
 
 

@@ -1,4 +1,7 @@
-"""``fluvial alerts notify`` as a process."""
+"""The process ``fluvial alerts notify``, which consumes the alerts topic and posts each alert to a webhook.
+
+Alerts that the webhook rejects, or that cannot be decoded, go to a dead-letter topic.
+"""
 
 from fluvial.base.formats.avro.schema import DatumWriter, load_schema
 from fluvial.base.transport.alert_consumer import AlertConsumer, AlertRecord

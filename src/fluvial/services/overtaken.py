@@ -1,7 +1,10 @@
-"""Go on without the tables and views that cannot continue, as when retention has overtaken them.
+"""Restarts a worker without the tables and views that cannot continue, so that the others still run.
 
-A live worker pauses and retries a failing view, or a topic with a bad range. A bounded run must end, so it finishes the
-others, and reports the error.
+A table or view is overtaken if Kafka's retention has deleted records that it has not read. Other causes are a lost file of its
+state, too little memory, and a bad range: so many invalid records that their partition is paused.
+
+A live worker itself pauses and retries a failing view, or a topic with a bad range. A bounded run (``--until-caught-up``) must
+end, so it finishes the other tables and views, and then reports the error.
 """
 
 import logging
@@ -24,7 +27,7 @@ async def run_without_overtaken[T](
 ) -> tuple[T, FluvialError | None]:
     """Run a service with a worker. Whenever that fails for some tables or views only, run it again without these.
 
-    Return its result, and the first such error.
+    Return the result of the service, and the first such error or None.
 
     Raises:
         MissingOffsetsError, LostStateError, ViewMemoryError, BadRangeError: nothing can go on.
@@ -36,7 +39,8 @@ async def run_without_overtaken[T](
         try:
             return await service(settings), first_error
         except LostStateError as error:
-            # The file may only have been in the cache, or a successor may have replaced it while this worker was suspended.
+            # The file may only have been in the cache, or the partition's next owner may have replaced it while this worker was
+            # suspended. So each loss is retried once.
             if error.owner is None or error.message not in retried_losses:
                 log.warning("Starting again from the last checkpoints: %s", error.message)
                 retried_losses.add(error.message)
@@ -60,7 +64,10 @@ async def run_without_overtaken[T](
 
 
 def _leave_out(settings: Settings, catalog: Catalog, owners: Collection[str], error: FluvialError) -> Settings:
-    """Return settings without the owners of an error. Their states stay. Raise the error if that does not help."""
+    """Return settings without the ``owners``: the tables and views that an error concerns.
+
+    Their stored states stay. Raise the error if there is nothing to leave out, or if nothing would remain.
+    """
     remaining = settings_without(settings, catalog, owners) if owners else None
     if remaining is None or remaining.worker.pipelines == settings.worker.pipelines:
         raise error
@@ -69,6 +76,9 @@ def _leave_out(settings: Settings, catalog: Catalog, owners: Collection[str], er
 
 
 def _find_recoverable_tables(settings: Settings, catalog: Catalog, error: MissingOffsetsError) -> set[str]:
-    """Return the overtaken tables that have a view which is not overtaken. The next start takes their rows from its fork."""
+    """Return the overtaken tables that have a view which is not overtaken.
+
+    The checkpoint of such a view has its own copy of the table, from which the next start takes the rows.
+    """
     views = [view for view in catalog.select_views(settings.worker.pipelines) if view.name not in error.readers]
     return {name for view in views for name in view.tables if TABLE_PREFIX + name in error.readers}

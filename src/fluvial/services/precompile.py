@@ -1,6 +1,7 @@
-"""Fill the cache with the kernels that any deployment may need, by running the services' code on sample data.
+"""Fills the cache of compiled code for all services, by running their code on sample data.
 
-Kernels do not depend on the names of fields, so one sample of each kind is enough.
+A kernel is a loop that numba compiles at its first call. Kernels do not depend on the names of fields, so one sample of each type
+is enough for any deployment.
 """
 
 import json
@@ -66,7 +67,10 @@ def compile_services() -> None:
 
 
 def _read_marks() -> None:
-    """Read from a writable buffer, as after a fetch. numba compiles separately for the read-only ones of the other samples."""
+    """Compile the search for marks (records without a value) in a writable buffer, as a fetch returns it.
+
+    The other samples have read-only buffers, for which numba compiles separately.
+    """
     none = np.zeros(0, np.int64)
     empty = Spans(np.zeros(0, np.uint8), none, none)
     null_value_longs(RecordColumns(TOPIC.name, 0, none, none, empty, empty, none, 0), TICK_HEADER)

@@ -1,6 +1,10 @@
 """``--processes``: a supervisor lets several processes of one command look like a single service.
 
-Each is an ordinary member of the consumer groups, and restarts itself for a revision. So the supervisor divides no work.
+The supervisor starts the processes, forwards signals to them, and stops all if one fails. Each process reports the port of its
+health checks and metrics over a socket, so that one server can merge them. ``fluvial run --serve`` uses the supervisor too.
+
+The supervisor divides no work: each process is an ordinary member of the consumer groups, and restarts itself when a change of
+the deployment requires that. A bounded run is one with ``--until-caught-up``, whose processes end by themselves.
 """
 
 import asyncio
@@ -109,7 +113,8 @@ def choose_variables(settings: Settings, share: ProcessShare) -> dict[str, str]:
         variables |= {"FLUVIAL_WATCH__HOST": "127.0.0.1", "FLUVIAL_WATCH__PORT": "0"}
     for prefix, section in (("FLUVIAL_WORKER", settings.worker), ("FLUVIAL_SINK", settings.sink)):
         instance_id = section.instance_id or ""
-        # The first keeps the id, and so the partitions of a predecessor. A hyphen could give the name of another pod.
+        # Process 0 keeps the configured id, and so gets the partitions that this id had before. The others append a dot and their
+        # number, because a hyphen could give the name of another pod.
         if share.number and instance_id not in ("", "auto"):
             instance_id += f".{share.number}"
         variables[f"{prefix}__INSTANCE_ID"] = instance_id
@@ -119,12 +124,12 @@ def choose_variables(settings: Settings, share: ProcessShare) -> dict[str, str]:
 
 
 class Supervisor:
-    """Runs some processes. When one ends, it stops the others, unless that has caught up.
+    """Runs child processes. When one ends, it stops the others, unless that process has finished a bounded run.
 
     Attributes:
-        ports: where each serves its health and metrics, or 0.
-        failure: how the first has ended that should not have.
-        is_interrupted: whether it has got a signal.
+        ports: the port at which each process serves its health and metrics; 0 if unknown.
+        failure: a description of the first process that has ended unexpectedly, or None.
+        is_interrupted: whether the supervisor has received a signal.
     """
 
     def __init__(self, children: Sequence[ChildProcess]) -> None:

@@ -1,4 +1,11 @@
-"""Lets running workers and sinks follow `fluvial apply`: in place for views and columns, and otherwise with a restart."""
+"""Lets running workers and sinks follow `fluvial apply`: in place for views and columns, and otherwise with a restart.
+
+`fluvial apply` records each change as a revision: a numbered state of the deployment record. `Reloader` waits for the next
+revision, and passes it to the `Reload` functions of the service, or else asks for a restart.
+
+A table or view is left out if the service must not run it now, for example during a part of its rebuild. A step is a table or
+view that a worker runs.
+"""
 
 import asyncio
 import logging
@@ -21,7 +28,10 @@ log = logging.getLogger(__name__)
 
 
 class Revision(NamedTuple):
-    """What a service runs. The settings select only what matches the deployment."""
+    """A state of the deployment, with the declarations and settings that a service uses for it.
+
+    ``settings.worker.pipelines`` selects only the tables and views that are not left out.
+    """
 
     settings: Settings
     catalog: Catalog
@@ -30,24 +40,29 @@ class Revision(NamedTuple):
 
 # Lets a worker or a sink continue with a revision.
 Reload = Callable[[Revision], Awaitable[None]]
-# A service runs its apps in this block. It passes the settings with which it has built them.
+# Returns a context manager in which a service runs its apps. The arguments are the settings with which the service has built the
+# apps, and the functions to call for each new revision.
 FollowRevisions = Callable[[Settings, Sequence[Reload]], AbstractAsyncContextManager[None]]
-# Returns what a kind of service must not run, with the reasons.
+# Returns the tables and views that a kind of service must not run, each with the reason.
 FindLeftOut = Callable[[Settings, Catalog, DeploymentRecord], dict[str, str]]
+# Runs a worker, a sink or both, beginning with a revision.
 Service = Callable[[Revision, FollowRevisions], Awaitable[None]]
 
 
 def ignore_revisions(settings: Settings, reloads: Sequence[Reload]) -> AbstractAsyncContextManager[None]:
-    """The `FollowRevisions` of a service that its caller restarts."""
+    """Follow no revisions. This `FollowRevisions` is for a service that its caller restarts after a change."""
     return nullcontext()
 
 
 class _FailedAfterReloadError(Exception):
-    """Keeps a service from trying again with the declarations of its start."""
+    """Makes `Reloader.run` start the service again with the newest revision.
+
+    The original error would make the service retry by itself, with the declarations of its start.
+    """
 
 
 class Reloader:
-    """Follows the revisions for one process. Creating it blocks, and raises like ``find_left_out``."""
+    """Follows the revisions for one process. Creating it blocks, and raises the errors of ``find_left_out``."""
 
     def __init__(self, settings: Settings, catalog: Catalog, find_left_out: FindLeftOut = left_out_by_workers) -> None:
         self._settings = settings
@@ -62,7 +77,7 @@ class Reloader:
 
     @property
     def revision(self) -> Revision:
-        """The newest one that the service follows."""
+        """The newest revision that the service follows."""
         return self._revision
 
     async def run(self, service: Service) -> None:
@@ -93,6 +108,7 @@ class Reloader:
             await asyncio.wait([task])
 
     async def _follow(self, running: Revision, reloads: Sequence[Reload]) -> None:
+        """Reload the service for each new revision, until one needs a restart. Then report the reason to `wait_for_restart`."""
         try:
             while True:
                 reason = await wait_for_revision(self._settings, running.deployment.revision)
@@ -106,7 +122,7 @@ class Reloader:
                     break
                 self._revision = revision
                 running = selected
-                # Each mostly waits for servers. As in separate processes, they need no order.
+                # The reloads run concurrently: they mostly wait for servers, and need no order, just as in separate processes.
                 errors = await asyncio.gather(*(reload(running) for reload in reloads), return_exceptions=True)
                 for failure in filter(None, errors):
                     raise failure
@@ -129,7 +145,7 @@ class Reloader:
         return None if narrowed is None else Revision(narrowed, catalog, deployment)
 
     def _narrow(self, catalog: Catalog, deployment: DeploymentRecord) -> Settings | None:
-        """Return settings without what is left out, and warn about each; None if nothing remains."""
+        """Return settings without the left-out tables and views, and warn about each; None if nothing remains."""
         reasons = self._find_left_out(self._settings, catalog, deployment)
         for name, reason in reasons.items():
             if not (deployment.is_altering and name in deployment.live_former_views):
@@ -137,7 +153,10 @@ class Reloader:
         return settings_without(self._settings, catalog, reasons) if reasons else self._settings
 
     def _without_failed_steps(self, revision: Revision, running: Revision) -> Revision | None:
-        """Keep out what the service has left out after an error, unless it is rebuilt. Return None if nothing remains."""
+        """Return a new revision without the steps that the running service has left out after an error.
+
+        A step that has been rebuilt since is included again. Return None if nothing remains.
+        """
         failed_names = [
             name
             for name in _list_steps(self._revision) - _list_steps(running)

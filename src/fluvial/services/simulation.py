@@ -1,4 +1,8 @@
-"""``fluvial simulate`` as a process: topic, key, registry, publisher, clock and signals."""
+"""The process ``fluvial simulate``, which publishes generated events to Kafka.
+
+`simulate` publishes the built-in sensor readings or social posts. `publish_simulation` sends the events of any plan at their
+planned times, and is also used for simulations of declared tables.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -32,7 +36,7 @@ async def simulate(
     topic: str | None = None,
     report: Callable[[SimulationProgress], None] = lambda _: None,
 ) -> SimulationProgress:
-    """Publish simulated sensors or posts with `publish_simulation`.
+    """Publish simulated sensor readings or posts, to ``topic`` or else to their default topic. Return the final progress.
 
     Raises:
         ProvisioningError, SchemaError: the topic or its schema is missing, or the topic contains other events.

@@ -1,4 +1,12 @@
-"""``fluvial sink`` as a process: codecs, topics and a Cassandra session."""
+"""The process ``fluvial sink``, which writes the result topics of views, and the alerts, to Cassandra.
+
+This module describes each topic for `fluvial.sinks.app.Sink` (its table, decoder and dead letters), connects to Cassandra, and
+replaces these descriptions at each revision, a new state of the deployment that `fluvial apply` records.
+
+A rebuilt view publishes its rows with a higher generation, so that they replace the old rows. Its topic is held while its
+Cassandra table must not get the new rows yet: the sink then skips the topic, or writes only the old generation and commits no
+offsets. The stores are Kafka and Cassandra, which a sink checks for lost data.
+"""
 
 import asyncio
 import logging
@@ -42,7 +50,7 @@ from fluvial.stream_apps.plan.results import ResultTable
 log = logging.getLogger(__name__)
 
 
-# The wait of a fetch. Epochs have already collected the rows of views, so a longer one would mostly delay them.
+# How long a fetch waits for more records. Workers publish rows in bursts, so a longer wait would mostly delay them.
 VIEW_WAIT_MS = 50
 
 
@@ -69,18 +77,18 @@ async def run_sink(
 
 
 class WatchedSink(Sink):
-    """A sink that notices lost stores, and follows changes of views."""
+    """A sink that notices when Kafka or Cassandra has lost data, and that follows changes of views."""
 
     stores: StoreWatch
     deployment: DeploymentRecord
-    #: By result topic.
+    #: The generation of each view's rows, by result topic.
     view_generations: dict[str, int]
 
     def not_ready_reason(self) -> str | None:
         return super().not_ready_reason() if self.topics else None
 
     async def follow(self, registry: Registry, revision: Revision) -> None:
-        """Continue with the views of a revision. Raises like `build_sink`."""
+        """Continue with the views of a revision. It raises the same errors as `build_sink`."""
         settings, catalog, deployment = revision
         topics = await asyncio.to_thread(_list_topics, revision, registry, self.pauses.limits)
         for name in deployment.live_former_views:
@@ -93,7 +101,7 @@ class WatchedSink(Sink):
                     topics.append(topic)
         alerts = self.topics.get(settings.kafka.topic(ALERTS_TOPIC))
         if alerts is not None and all(topic.name != alerts.name for topic in topics):
-            topics.append(alerts)  # replaced versions may still publish some
+            topics.append(alerts)  # the replaced versions of views may still publish alerts
         self.deployment = deployment
         self.view_generations = _list_view_generations(catalog, deployment)
         await self.reload(topics)

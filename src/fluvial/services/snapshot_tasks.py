@@ -1,4 +1,9 @@
-"""The workers' part in snapshots: the daily one, the removal of old ones, and the metric of the last backup."""
+"""A worker's background task for snapshots: states of all tables and views that a user can restore.
+
+The task takes a snapshot when one is due, usually daily, and reports the metric of the last backup. It also tends the snapshots:
+it removes the old ones, and repairs the links of the others. A link is a record in the checkpoint topic that keeps the files of a
+snapshot from being deleted.
+"""
 
 import asyncio
 import logging
@@ -18,7 +23,7 @@ from fluvial.stream_apps.worker.partition_state import PartitionState
 
 log = logging.getLogger(__name__)
 
-# Shorter than the grace period of files, so that links which Kafka has lost are back in time.
+# Shorter than the time for which unused files are kept, so that links which Kafka has lost are restored before the files go.
 POLL_SECONDS = 120.0
 # Tending reads the whole checkpoint topic.
 TEND_SECONDS = 3_600.0
@@ -34,12 +39,12 @@ def remove_expired_snapshots(settings: Settings) -> None:
 
 
 def _has_backlog(state: PartitionState) -> bool:
-    """Checkpoints are postponed while a view sorts the records that it has read."""
+    """Return whether a partition is far behind, or postpones its checkpoint while a view sorts the records that it has read."""
     return state.stage.is_backlog or state.postponed_since is not None
 
 
 class SnapshotTasks(WorkerExtension):
-    """Tends the snapshots, in the worker that has the first partition of the first table."""
+    """Takes and tends the snapshots. Only the worker that has the first partition of the first table does so."""
 
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._context = worker.context

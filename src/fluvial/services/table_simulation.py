@@ -1,4 +1,8 @@
-"""``fluvial simulate TABLE``: checks what would become a dead letter, and publishes simulated rows like the gateway."""
+"""``fluvial simulate TABLE``: generates rows for declared tables, and encodes them as the gateway would.
+
+This module finds the named tables, plans when their events are sent, and stops at an event that would become a dead letter, such
+as an expired one. `fluvial.services.simulation.publish_simulation` sends the records.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -97,7 +101,10 @@ class TableSimulation:
         _, self._rows = self._plan()
 
     def start(self, write_ids: Mapping[str, str]) -> SimulationPlan:
-        """Return the plan of a simulation that begins now. An undo finds its records by the ``write_ids`` of their topics."""
+        """Return the plan of a simulation that begins now.
+
+        ``write_ids`` has an id for each topic. Every record carries it in a header, so that an undo can find the records.
+        """
         self._write_ids = write_ids
         plan, self._rows = self._plan()
         return plan

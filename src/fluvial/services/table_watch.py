@@ -1,4 +1,8 @@
-"""Tells a gateway which events no table would store, so that it refuses them instead of acknowledging them."""
+"""Tells a gateway which events no table would store, so that it refuses them instead of acknowledging them.
+
+These are the events of tables that `fluvial apply` has removed, and events before a table's horizon: the time before which its
+events have expired. `TableWatch` polls Kafka for both, and updates the gateway's `IngestService`.
+"""
 
 import asyncio
 import logging
@@ -41,7 +45,7 @@ class TableWatch:
         self.add_tables(catalog)
 
     def add_tables(self, catalog: Catalog) -> None:
-        """Watch the tables of other declarations too."""
+        """Also watch the tables of changed declarations. Tables that these no longer have stay watched."""
         self._tables = self._tables | {table.topic: table for table in catalog.tables.values()}
 
     @asynccontextmanager
@@ -74,7 +78,7 @@ class TableWatch:
                 validator.row_time = self._tables[validator.topic].time if validator.horizon_ms else None
 
     def _read_deployment(self) -> DeploymentRecord:
-        """Reading the record needs a consumer, so that only happens when its topic has grown."""
+        """Return the deployment record. Reading it needs a consumer, so it is only read again when its topic has grown."""
         topic = self._settings.kafka.topic(deployment_topic(self._settings.worker.group))
         end = self._admin.last_stable_offset((topic, 0)) if self._admin.find_partition_counts([topic]) else 0
         if end != self._deployment_end:
@@ -83,7 +87,7 @@ class TableWatch:
         return self._deployment
 
     def _read_horizons(self, tables: list[SqlTable]) -> dict[str, int]:
-        """Return the latest horizon of any task, by topic. The others follow within moments."""
+        """Return the latest horizon that any task has committed, by table topic. The other tasks reach it within moments."""
         topics = {self._deployment.division.name_task_topic(table.topic): table.topic for table in tables}
         horizons: dict[str, int] = {}
         for position in self._progress.positions(self._settings.worker.group, topics):

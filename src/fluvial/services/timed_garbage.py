@@ -1,7 +1,7 @@
-"""Garbage collection for a service in which thousands of requests wait at the same time.
+"""Garbage collection on a timer, for a service such as the gateway, in which thousands of requests wait at the same time.
 
-Each has about a hundred objects. By default, Python would check them all several times, which takes longer than the request.
-Counting more objects is not enough, because a few of them in a reference cycle can keep a large body. So the time decides.
+Each request has about a hundred objects. By default, Python would check them all several times, which takes longer than the
+request. A higher threshold alone is not enough, because a few objects in a reference cycle can keep a large body in memory.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from fluvial.services.lifecycle import owns_process
 
 THRESHOLD = 100_000
 YOUNG_SECONDS = 0.5
-# The objects of all open connections are checked only in each so many collections.
+# Only one in this many collections is a full one, which checks the objects of all open connections.
 FULL_EVERY = 60
 
 

@@ -1,4 +1,11 @@
-"""Worker, sink and copiers in one process, and bounded runs that end when all records are processed."""
+"""``fluvial run``: worker, sink and copiers (which convert external topics) in one process.
+
+`run_together` runs until a signal. `run_until_caught_up` is a bounded run, which ends when all records are processed. It waits
+for the copiers, then for the worker until no view has work left, and then for the sink.
+
+Lag here is consumer lag: the number of unread records. A gap is a range of records that Kafka has deleted unread. A bad range is
+a run of so many invalid records that their partition is paused.
+"""
 
 import asyncio
 import logging
@@ -45,9 +52,10 @@ log = logging.getLogger(__name__)
 POLL_SECONDS = 0.2
 # The offsets of this process are known without a request, so they are checked more often.
 OWN_POLL_SECONDS = 0.01
-# Not while the end is far away: each check takes the GIL from the batches. No process reads more records in a second.
+# No process reads faster than this. It spaces out the checks while the end is far away, as each takes the GIL from the batches.
 MAX_RECORDS_PER_SECOND = 10_000_000
 REPORT_SECONDS = 1.0
+# Kafka is asked for offsets again after this many progress reports.
 REPORTS_PER_REQUEST = 5
 
 
@@ -98,13 +106,13 @@ async def run_until_caught_up(
 ) -> bool:
     """Run worker and sink until all records in the topics are processed, and their rows are in Cassandra.
 
-    ``from_available`` as in `run_together`. Return False if a signal stopped the run before that.
+    Return False if a signal stopped the run before that. ``from_available`` are the gaps that may be skipped.
 
-    With ``written_views``, the sink leaves the rows of all others in Kafka.
+    If ``written_views`` names views, the sink writes only these. The rows of all other views stay in their result topics.
 
     Raises:
         MissingOffsetsError: Kafka has deleted records that some tables or views need. The others have caught up.
-        BadRangeError, ChangeError: likewise, if they are paused, or this machine lacks their Python code.
+        BadRangeError, ChangeError: some are paused, or this machine lacks their Python code. The others have caught up.
         FluvialError: one of them failed.
     """
     unavailable = select_unavailable(settings, catalog)
@@ -204,6 +212,7 @@ def _ready(worker: Worker, sink: Sink, copiers: Copiers) -> ReadinessCheck:
 async def _caught_up(
     settings: Settings, progress: GroupProgress, worker: Worker, sink: Sink, topics: set[str], report: ReportProgress
 ) -> None:
+    """Return when the worker has processed ``topics``, no view has work left, and the sink has written all results."""
     # The last refreshes replace many rows, so the sink collects them until then.
     sink.expects_more = lambda topic: True
     await worker.assigned.wait()
@@ -224,7 +233,7 @@ async def _caught_up(
         while has_dirty_views:
             await wait_for_worker()
             has_dirty_views = await worker.extension(ViewTasks).mark_dirty_views()
-    await worker.checkpoints.finish()  # for the ledger: a stop may leave out large states
+    await worker.checkpoints.finish()  # they have the counts of records, and a stop may skip large states
     if sink.topics:
         await _wait_for_no_lag(
             partial(progress.read_sink_positions, settings.sink.group, sink.topics),
@@ -238,7 +247,10 @@ async def _caught_up(
 def _read_worker_positions(
     settings: Settings, progress: GroupProgress, worker: Worker, topics: set[str]
 ) -> list[GroupPosition]:
-    """Return the positions of a worker. A router's have its group in the place of the topic."""
+    """Return the committed positions of the workers' group and of the routers, which copy tables into task topics.
+
+    In a router's position, the ``topic`` is replaced by the name of the router's consumer group.
+    """
     positions = []
     for table in (plan.tables[0].table for plan in worker.context.factory.plans.values() if plan.is_routed):
         group = router_group(settings, table)
@@ -251,7 +263,7 @@ def _list_worker_offsets(worker: Worker) -> dict[TP, int]:
 
 
 def _list_sink_offsets(sink: Sink) -> dict[TP, int]:
-    """A run does not wait for the partitions at a bad range."""
+    """Return the sink's next offset in each partition. One at a bad range counts as finished, so that the run can end."""
     offsets = {tp: prefix.position for tp, prefix in sink.app.consumer.prefixes.items()}
     return offsets | dict.fromkeys(sink.pauses.list_refused(), sys.maxsize)
 
@@ -310,5 +322,8 @@ def _count_own_lag(positions: Sequence[GroupPosition], own_offsets: Mapping[TP, 
 
 
 def _count_lag(positions: Sequence[GroupPosition], own_offsets: Mapping[TP, int]) -> int:
-    """Deleted records count too, so that the run lasts until its consumer has reported the gap or skipped it."""
+    """Return the number of unread records.
+
+    Deleted records count too, so that the run lasts until its consumer has reported the gap or skipped it.
+    """
     return sum(max(at.end - own_offsets.get(TP(at.topic, at.partition), at.next_offset), 0) for at in positions)

@@ -1,4 +1,7 @@
-"""Lets workers delete the old records of tables, and old dead letters; see `fluvial.deployment.trimming`."""
+"""A worker's hourly task that deletes the old records of tables, and old dead letters, from Kafka.
+
+`fluvial.deployment.trimming` decides which records may go.
+"""
 
 import asyncio
 import logging
@@ -19,7 +22,7 @@ _CONSEQUENCE = "old records stay in Kafka (docs/reference/deployment.md#retentio
 
 
 class TopicTrimmer(WorkerExtension):
-    """The owner of a topic's first partition trims all its partitions."""
+    """Trims topics regularly. The worker that owns a topic's first partition trims all partitions of that topic."""
 
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._context = worker.context

@@ -1,7 +1,8 @@
-"""End a bounded run although events keep arriving.
+"""Ends a bounded run (``--until-caught-up``) although events keep arriving.
 
-Such a run normally ends when nothing is left to read, and only then publishes its dirty rows. Under traffic, that moment may
-never come. It then flushes like a live worker, and follows the records that were there through all topics, like `fluvial apply`.
+Such a run normally ends when nothing is left to read, and only then publishes its last changed rows. Under traffic, that moment
+may never come. So the run then refreshes its views regularly, as a live worker does. It notes the current ends of the topics, and
+stops when the results of the records before these ends have passed through all topics into Cassandra.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ POLLS_WITH_EVENTS = 3
 
 
 async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: Worker, sink: Sink) -> None:
-    """Return when the tables have all that follows from the current records, but only if further events arrive."""
+    """Return when Cassandra has the results of the current records. If no further events arrive, it never returns."""
     names = settings.worker.pipelines
     plans = worker.context.factory.plans
     await _wait_for_traffic(settings, worker, [topic for topic, plan in plans.items() if not plan.upstream])
@@ -54,10 +55,12 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
 
 
 def _find_origin_offsets(stage: PartitionStage) -> tuple[int, ...]:
+    """Return how far a task has received each partition of the table's own topic, from which a router copies."""
     return stage.operators_of(TableOperator)[0].table.history.origin_offsets
 
 
 async def _wait_for_traffic(settings: Settings, worker: Worker, topics: Collection[str]) -> None:
+    """Return when the worker has read what ``topics`` had at its start, and several polls have found further events."""
     await worker.assigned.wait()
     await asyncio.sleep(POLL_SECONDS)
     origins = {topic: worker.context.plans[topic].origin_topic for topic in topics}

@@ -1,7 +1,7 @@
-"""Warm up a worker: process some generated records of every topic before it joins its group.
+"""Warms up a worker: processes some generated records of every topic before the worker joins its group.
 
-Loops are compiled at their first call, which takes a minute without a cache. During a rebalance, the worker would seem to be
-stuck with its partitions for that time.
+Kernels are loops that numba compiles at their first call, which takes a minute without a cache. During a rebalance, the worker
+would seem to be stuck with its partitions for that time. `compile_all` uses the same samples to fill the cache in advance.
 """
 
 import dataclasses
@@ -39,7 +39,7 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 
 log = logging.getLogger(__name__)
 
-# The last event arrives out of order.
+# The times of the generated events, in epoch ms. The last event arrives out of order.
 TIMES = (0, 10**12, 0)
 SAMPLE_VIEW = """
 CREATE TABLE samples (id BIGINT NOT NULL, event_time TIMESTAMPTZ NOT NULL, label VARCHAR)
@@ -81,14 +81,14 @@ def warm_up(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSe
 
 
 def _keep_first_view(plan: TopicPlan) -> TopicPlan:
-    """Views have the same kernels, so opening the others would only take time."""
+    """Return a plan with only its first view. All views use the same kernels, so the others would only take time."""
     other_names = {view.name for view in plan.views[1:]}
     return dataclasses.replace(plan, steps=tuple(step for step in plan.steps if step.name not in other_names))
 
 
 @contextmanager
 def announced_compilation(say: Callable[[str], object]) -> Iterator[None]:
-    """Say once that code is being compiled, if that happens inside."""
+    """Call ``say`` with a message when numba first compiles something during the block."""
     listener = _FirstCompilation(say)
     with install_listener("numba:compile", listener):
         yield
@@ -118,7 +118,7 @@ def warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: Wo
     if any(plan.tables for plan in plans.values()):
         compile_views(settings)
     for topic, plan in plans.items():
-        if catalog.division.is_routed:  # packs and bundles cannot be made up
+        if catalog.division.is_routed:  # its topics hold containers of records, which cannot be generated here
             continue
         schema = schemas[topic]
         try:
@@ -176,6 +176,7 @@ def compile_views(settings: WorkerSettings | None = None) -> None:
 
 
 def _records(plan: TopicPlan, schema: Any) -> RecordColumns:
+    """Return a batch with a generated event for each of `TIMES`."""
     writer = DatumWriter(schema, 1)
     blank = {f["name"]: _blank(f["type"]) for f in schema["fields"]}
     values = [writer.write(blank | {plan.event_time: t}) for t in TIMES]

@@ -1,4 +1,11 @@
-"""``fluvial worker`` as a process: codecs and topics; and the app that ``faust -A fluvial.stream_apps worker`` finds."""
+"""The process ``fluvial worker``, which stores tables and computes views.
+
+This module checks the deployment, and assembles a `Worker` from decoders, encoders, checkpoint storage and background tasks. Its
+`StageFactory` creates a stage for each assigned partition, which runs the tables and views there. `reload_worker` replaces these
+parts at a revision, a new state of the deployment that `fluvial apply` records.
+
+``faust -A fluvial.stream_apps worker`` runs the app that `worker_app` returns.
+"""
 
 import asyncio
 import logging
@@ -56,7 +63,7 @@ from fluvial.stream_apps.worker.tasks.topic_guard import TopicGuard
 
 log = logging.getLogger(__name__)
 
-# Batches wait for a description of the topics, but no longer than this.
+# Batches wait while the worker asks Kafka whether its topics have changed, but no longer than this.
 DESCRIBE_SECONDS = 2.0
 
 
@@ -112,7 +119,10 @@ def build_worker(
 def building_worker(
     settings: Settings, catalog: Catalog, registry: Registry, from_available: AcceptedGaps | None, traces: Tracer
 ) -> Iterator[Worker]:
-    """Yield what `build_worker` returns. Its kernels are loaded while this function and the block wait for servers."""
+    """Yield a worker, with the arguments and errors of `build_worker`.
+
+    A thread loads the worker's compiled code while this function and the caller's block wait for servers.
+    """
     reuse_batch_memory()
     deployment = read_deployment(settings)
     catalog = settle_versions(settings, catalog, deployment)
@@ -163,7 +173,7 @@ def building_worker(
 
 
 async def reload_worker(worker: Worker, registry: Registry, revision: Revision) -> None:
-    """Let a running worker continue with the tables and views of a revision. Raises like `build_worker`."""
+    """Let a running worker continue with the tables and views of a revision. It raises the same errors as `build_worker`."""
     factory, writers = await asyncio.to_thread(_prepare_reload, worker, registry, revision)
     guard = await asyncio.to_thread(_new_guard, revision.settings, set(factory.partitions))
     if worker.assignment.check_stores is not None:
@@ -192,7 +202,10 @@ def build_factory(
     partitions: dict[str, int],
     deployment: DeploymentRecord,
 ) -> StageFactory:
-    """Return the factory of the stages of some plans, after recording where new ones begin. Blocking."""
+    """Return the factory of stages for some plans, after recording the offsets at which new tables and views begin. Blocking.
+
+    ``plans`` and ``partitions``, the numbers of partitions, are by topic.
+    """
     origins = {plan.origin_topic for plan in plans.values()}
     return StageFactory(
         settings.worker,
@@ -215,6 +228,7 @@ def _read_log_start(settings: Settings, topic: str, partition: int) -> int:
 
 
 def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:
+    """Return a guard that notices if one of the topics is created again or gets more partitions."""
     admin = KafkaAdmin.connect(settings.kafka)
     impatient_admin = replace(admin, timeout_seconds=DESCRIBE_SECONDS)
     return TopicGuard(admin.topic_shapes(topics), partial(impatient_admin.topic_shapes, topics))

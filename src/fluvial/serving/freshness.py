@@ -1,7 +1,11 @@
-"""Reads the freshness of views and external tables from Kafka, and waits for it.
+"""Finds out from Kafka's offsets how up to date views and external tables are, and waits for them.
 
-A stored table goes by its `raw_name` here, because a view may have its name. It is read from its own topic, so only the
-copier of an external one can be behind.
+A view is complete through a time if Cassandra has the results of all events that Kafka had acknowledged by then; otherwise it is
+stale. Each observation reads the positions of copiers, routers, workers and sinks, and passes them to a tracker for each view. A
+bad range is a run of so many invalid records that their partition is paused.
+
+A table is read from its own topic, so it can only be behind if it is external: its topic is then a copy that a copier writes. A
+table goes by its `raw_name` here, because a view may have the same name.
 """
 
 import logging
@@ -34,9 +38,10 @@ TIMEOUT_SECONDS = 4.0
 
 
 class FreshnessObserver:
-    """Measures the freshness of views, from the first `observe` on. One thread at a time may call that; any may read the results.
+    """Measures the freshness of views, from the first `observe` on.
 
-    ``copies`` are some entries of `list_copies`.
+    One thread at a time may call `observe`; any thread may read the results. ``copies`` has the topic of each external table to
+    observe, as `list_copies` returns them.
     """
 
     def __init__(
@@ -52,7 +57,7 @@ class FreshnessObserver:
         self._timeout_seconds = timeout_seconds
         self._settings = settings
         self._views = views
-        #: With the versions and the division that were deployed at the last `observe`.
+        #: The catalog with the plans and task topics that were deployed at the last `observe`.
         self.catalog = catalog
         table_topics = {table.topic for view in views for table in view.tables.values()}
         table_topics.update(self._copies.values())
@@ -76,9 +81,9 @@ class FreshnessObserver:
         return GroupProgress(self._settings.kafka, self._timeout_seconds)
 
     def observe(self, awaited_names: Collection[str] = ()) -> list[ViewFreshness]:
-        """Return the freshness of all views. While Kafka fails, their times stay. Blocking.
+        """Return the freshness of all views. While Kafka fails, their last known times stay. Blocking.
 
-        Workers ignore the lag of the awaited views for the next moments.
+        Workers are asked to refresh the views in ``awaited_names`` at once for the next moments, even if these declare a lag.
         """
         if not self._views and not self._copies:
             return []
@@ -124,14 +129,14 @@ class FreshnessObserver:
         return replace(freshness, waiting_for=self._failure, cause=self._failure) if self._failure else freshness
 
     def find_stale(self, names: Iterable[str], time_ms: int) -> str | None:
-        """Return a view or table that may still lack what was acknowledged at a time of this process."""
+        """Return one of ``names`` that may still lack events acknowledged at ``time_ms`` (from `now_ms`), or None."""
         for name in names:
             if (self._copy_trackers.get(name) or self._trackers[name]).confirmed_ms <= time_ms:
                 return name
         return None
 
     def find_blocked(self, names: Iterable[str], time_ms: int) -> str | None:
-        """Return a stale one for which further waiting has no use, because it has stood at a bad range for a while."""
+        """Return a stale view or table that has been paused at a bad range for a while, so that waiting is useless."""
         pauses = self._pauses
         blocked_names = [name for name in names if name in pauses and pauses[name][1] >= PATIENCE_SECONDS]
         return self.find_stale(blocked_names, time_ms)
@@ -177,7 +182,7 @@ class FreshnessObserver:
         rebuilding = {name for name, rebuild in self._deployment.rebuilds.items() if rebuild.is_unfinished}
         if self._deployment.is_sealed:
             rebuilding.update(self._trackers)
-        # The transactions of copiers are short.
+        # An open transaction holds readers back. Copies are not checked, because the transactions of copiers are short.
         readers = [{**workers, **routers}.get(topic, []) for topic in tables.keys() - copiers.keys()]
         open_transactions = self._progress.list_open_transactions([at for own in readers for at in own if at.lag])
         return Offsets(time_ms, copiers, workers, sinks, rebuilding, routers, open_transactions)
@@ -201,12 +206,12 @@ def _group_by_topic(positions: Iterable[GroupPosition]) -> dict[str, list[GroupP
 
 
 def now_ms() -> int:
-    """Return the time by which probes are named."""
+    """Return this process's time in epoch ms, with which observations are stamped."""
     return int(1000 * time.time())
 
 
 def list_copies(catalog: Catalog) -> dict[str, str]:
-    """Return the topic of each external table's copy."""
+    """Return the topic of each external table's copy, by the `raw_name` of the table."""
     copied_topics = {copy.name for copy in catalog.external_topics()}
     return {raw_name(name): table.topic for name, table in catalog.tables.items() if table.topic in copied_topics}
 
@@ -234,7 +239,7 @@ def wait_for_views(settings: Settings, catalog: Catalog, names: Collection[str],
     """Return when some views and external tables have all that was acknowledged before this call. Blocking.
 
     Raises:
-        PipelineError: a name is neither, or the time limit is not positive.
+        PipelineError: a name is neither a view nor an external table, or the time limit is not positive.
         StaleViewError: the time is up, or one waits at a bad range.
     """
     if isinstance(seconds, bool) or not seconds > 0:

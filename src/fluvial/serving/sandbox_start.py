@@ -1,4 +1,8 @@
-"""Starts the process of a `fluvial.serving.sql.sandbox`. It imports little, so that a command can do this first."""
+"""Starts a sandbox: the child process in which DuckDB runs the SQL statements of users, with a memory limit.
+
+`fluvial.serving.sql.sandbox` talks to that process. This module imports little, so that a command can start the process before it
+loads its own libraries.
+"""
 
 import os
 import socket
@@ -22,7 +26,7 @@ class StartedSandbox(NamedTuple):
     connection: Connection
 
 
-# By their memory limit.
+# The processes that `starting_sandbox_early` has started and nobody has taken yet, by their memory limit in MB.
 _early_sandboxes: dict[int, StartedSandbox] = {}
 
 
@@ -40,7 +44,7 @@ def starting_sandbox_early(memory_mb: int) -> Iterator[None]:
 
 
 def start_sandbox(memory_mb: int) -> StartedSandbox:
-    """Return a process, without waiting for it."""
+    """Return the process that was started early, or else start one. It does not wait until the process is ready."""
     if early := _early_sandboxes.pop(memory_mb, None):
         return early
     ours, theirs = socket.socketpair()

@@ -1,7 +1,10 @@
-"""Delivery of alerts: `AlertConsumer` consumes their topic, `AlertDelivery` posts each one to the webhook, at least once.
+"""Posts alerts to a webhook, at least once. `fluvial.services.notifier` feeds it the records of the alerts topic.
 
-One request per alert, in order per rule and key, with retries, and dead letters for rejected alerts. An offset is
-committed only after its alert was delivered or dead-lettered.
+`Webhook` makes one signed request for an alert, and classifies the response. `AlertDelivery` keeps the order for each rule and
+key, retries, and writes dead letters for rejected alerts. A lane is one of the concurrent tasks that post.
+
+An offset is committed only after its alert was delivered or dead-lettered. For that, each `PendingAlert` has the ``prefix`` of
+its partition, which tracks the finished offsets.
 """
 
 import asyncio
@@ -64,7 +67,7 @@ class RetryForHours:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """A permanent failure: any other response, also a redirect: following it would send the signature elsewhere."""
+    """A permanent failure: any other response. Redirects count too, because following one would send the signature elsewhere."""
 
     reason: str
 
@@ -160,7 +163,7 @@ class Webhook:
         return outcome(answer.status_code, answer.headers, self._mask_path(answer.text), datetime.now(UTC))
 
     def _mask_path(self, text: str) -> str:
-        """Error pages often repeat the request's path and query, which would reach the log and the dead letters."""
+        """Hide the webhook's path and query in a response. Error pages often repeat them, and they may contain a token."""
         for part in {self._url.path, self._url.query.decode()} - {"", "/"}:
             text = text.replace(part, MASKED)
         return text
@@ -232,7 +235,7 @@ class AlertDelivery:
         schema = load_schema(ALERT)
         self._reader = DatumReader(schema, lambda _: schema)
         self._waiting: dict[bytes, deque[PendingAlert]] = {}
-        # The keys whose first alert may be posted now, and the number of the attempt.
+        # The record keys whose first alert may be posted now, and the number of the attempt.
         self._due: asyncio.Queue[tuple[bytes, int]] = asyncio.Queue()
         self._free = asyncio.Semaphore(MAX_PENDING)
         self._delayed: set[asyncio.Task[None]] = set()
@@ -295,6 +298,7 @@ class AlertDelivery:
         return [MetricFamily(metrics.WEBHOOK_SENT, outcomes), MetricFamily(metrics.WEBHOOK_WAITING, {(): waiting})]
 
     async def _run(self) -> None:
+        """Run one lane: post the next alert that is due, and schedule its retry or the next alert of its key."""
         while True:
             key, attempt = await self._due.get()
             of_key = self._waiting[key]
@@ -334,7 +338,7 @@ class AlertDelivery:
         return await asyncio.shield(trying)
 
     async def _try(self, waiting: PendingAlert, alert: Any, attempt: int) -> float | None:
-        """Try once. Return the seconds to wait before the next attempt, None if the record is finished."""
+        """Post a decoded alert, and act on the outcome. Return the seconds until the next attempt, None if it is finished."""
         r = waiting.record
         outcome = await self._webhook.post(alert, attempt)
         now = time.monotonic()
@@ -372,7 +376,7 @@ class AlertDelivery:
 
 
 def alert_dead_letter(r: AlertRecord, stage: str, reason: str) -> dict[str, Any]:
-    """Return the dead letter of an alert that was rejected."""
+    """Return the dead letter of an alert. ``stage`` is "write" if the webhook has rejected it, or else "decode"."""
     where = f"{r.topic}[{r.partition}]@{r.offset}"
     return {
         "payload": r.value, "topic": r.topic, "partition": r.partition, "offset": r.offset, "key": r.key,

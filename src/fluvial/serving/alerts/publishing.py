@@ -1,4 +1,4 @@
-"""Publishes alerts from outside a worker."""
+"""Publishes records to the alerts topic from outside a worker, with the key that workers use: the rule and the alert's key."""
 
 import asyncio
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,9 @@
-"""Reading stored alerts from Cassandra."""
+"""Reads stored alerts from the Cassandra table ``alerts``, for commands and the API.
+
+The table has a partition for each rule and day. An alert is firing until it is resolved or withdrawn. By default, a list has the
+firing alerts of any age, and the other alerts of the last seven days. The catalogue of series is a Cassandra table that lists the
+keys of other tables; for alerts, these keys are the rules.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -28,7 +33,12 @@ _MAX_GAP, _MAX_RANGE = timedelta(days=7), timedelta(days=366)
 
 @dataclass(frozen=True, slots=True)
 class AlertRanges:
-    """When the alerts of a list were raised: the ``firing`` ones, and all others. ``firing`` contains ``history``."""
+    """The time ranges in which the listed alerts were raised.
+
+    Attributes:
+        history: the range for alerts in any state.
+        firing: the range for firing alerts. It contains ``history``.
+    """
 
     history: TimeRange
     firing: TimeRange

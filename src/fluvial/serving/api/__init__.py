@@ -1,1 +1,1 @@
-"""The read-only HTTP API: tables, series, rows, live rows. `fluvial.services.api` runs it."""
+"""The read-only HTTP API: rows by key, live streams of changes, SQL, alerts and status. `fluvial.services.api` runs it."""

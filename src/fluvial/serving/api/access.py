@@ -1,4 +1,9 @@
-"""Access control of the API: keys from the Authorization header, the rate of each, and the series that it may read."""
+"""Access control of the API: it authenticates API keys, limits their request rates, and decides what each may read.
+
+The grant of an API key lists the tables that it may read, and can have a prefix. A table here is usually a view, which is stored
+in a Cassandra table. A series is the rows with one key in a view. A prefix restricts the caller to series whose key begins with
+an id, such as that of a sensor, that starts with the prefix. Views without such ids are closed to that caller.
+"""
 
 import time
 from base64 import b64decode
@@ -98,14 +103,17 @@ class ReadAccess:
             )  # fmt: skip
 
     def narrowed(self, prefix: str) -> str | None:
-        """Return the beginning of the readable keys among those that begin with ``prefix``; None if there are none."""
+        """Return the longer of a requested key prefix and the caller's own prefix; None if they exclude each other."""
         if prefix.startswith(self.begin):
             return prefix
         return self.begin if self.begin.startswith(prefix) else None
 
     @property
     def permissions(self) -> Permissions:
-        """The same restrictions for SQL. The prefix applies to each alert, because their partitions have those of all series."""
+        """The caller's restrictions in the form that SQL statements use.
+
+        The prefix is checked for each alert, because a Cassandra partition of alerts mixes all series.
+        """
         return Permissions(
             lambda table: self.grant.may_read(table) if table == ALERTS else self.may_read(table),
             self.grant.prefix,
@@ -185,7 +193,7 @@ class AccessControl:
         return ReadAccess(self._grant(header), self.by_id, lambda: self._look_up(header))
 
     def key_name(self, access: ReadAccess) -> str | None:
-        """Return the name by which a caller has a share of the server; None if callers cannot be told apart."""
+        """Return the name of the caller's API key, by which work is queued fairly; None for a caller without a key."""
         return None if access.grant is self._anyone else access.grant.name
 
     def count_request(self, grant: Grant) -> None:

@@ -1,4 +1,8 @@
-"""The response of /v1/alerts. Blocking."""
+"""Reads the alerts for ``GET /v1/alerts`` from Cassandra, and encodes the response. All of it blocks.
+
+An alert is firing until it is resolved or withdrawn. Without ``from``, a response has the firing alerts of any age, and the other
+alerts of the recent history.
+"""
 
 import dataclasses
 from collections.abc import Iterable, Iterator
@@ -20,6 +24,8 @@ from fluvial.stream_apps.declare.alerts import FIRING
 
 
 class _Alert(NamedTuple):
+    """An alert as JSON ``text``, with the ``start`` of its window, by which alerts are sorted."""
+
     start: datetime
     text: str
 
@@ -54,7 +60,7 @@ class AlertList:
         state, limit, history = self._parameters.state, self._parameters.limit, self._ranges.history
         alerts = []
         if self._ranges.firing != history and state in (None, FIRING):
-            # They come first, so that other alerts cannot push them beyond the limit.
+            # Firing alerts are read first, so that other alerts cannot push them beyond the limit.
             alerts = self._read_newest(self._find_firing_ranges(), pc.field("state") == FIRING, limit)
             condition = None if state else pc.field("state") != FIRING
         else:

@@ -1,4 +1,8 @@
-"""The ASGI application: routes, problem details, request metrics; and the routes of the page, health and documentation."""
+"""Assembles the ASGI application of the API from its routers.
+
+It turns all errors into RFC 9457 problem details, and counts requests. The routes of the web page, the health checks, the metrics
+and the documentation are defined here.
+"""
 
 import asyncio
 from collections.abc import Callable, Mapping

@@ -1,11 +1,16 @@
-"""How readers share the API. Each kind of work has slots of its own, and API keys take turns in them.
+"""Limits how much work the API does at a time, and shares that capacity fairly among API keys.
+
+Each kind of work has a number of slots of its own, and API keys take turns in them. A lane is the threads of one kind of work. In
+this module, ``key`` is always the name of an API key, or None for callers without one.
 
 | work | runs in | slots |
 |---|---|---|
 | lookups of a few rows of a view | the event loop | `LOOKUP_SLOTS` |
-| other queries by key | threads | ``api.threads`` |
+| other queries for given keys of a view | threads | ``api.threads`` |
 | scans, searches and exports | further threads | half as many |
 | SQL statements | processes, see `api.statements` | ``sql.concurrency`` |
+
+`Capacity` also refuses requests if too many are open, which means waiting, running or being sent.
 """
 
 import asyncio
@@ -24,15 +29,16 @@ from fluvial.base.query.scan_turns import SCAN_TURNS
 from fluvial.serving.api.fair_queue import FairQueue
 from fluvial.serving.api.problems import ApiError
 
-# Enough to hide Cassandra's latency. With more, one key's lookups would be ahead of another's there.
+# Enough to hide Cassandra's latency. With more, lookups would queue in Cassandra, which is not fair to API keys.
 LOOKUP_SLOTS = 64
 WAIT_SECONDS = 60.0
-# A key, or all scans, may have so many times as many places as they leave free. The scans of a key leave as many as they have.
+# One API key, or all scans together, may have this many times as many open requests as there is room left. The scans of one API
+# key may only have as many as there is room left.
 _SHARE = 3
 
 
 def count_scan_threads(threads: int) -> int:
-    """Return the slots for scans. One key cannot have all, so they are at least two."""
+    """Return the number of slots for scans. It is at least two, because one API key may not take all slots."""
     return max(2, threads // 2)
 
 
@@ -70,7 +76,7 @@ class ScanLane(ThreadShare):
     """The threads for scans, which also take turns with SQL statements while there are lookups."""
 
     async def run[T](self, key: str | None, work: Callable[..., T], *arguments: Any) -> T:
-        """See `ThreadShare.run`."""
+        """Run a scan for an API key in a thread. It competes with other scans and statements for `SCAN_TURNS`."""
         return await super().run(key, SCAN_TURNS.run, partial(work, *arguments))
 
 
@@ -78,13 +84,17 @@ class LookupQueue(FairQueue):
     """The slots for lookups."""
 
     async def acquire(self, key: str | None) -> None:
-        """See `FairQueue.acquire`."""
+        """Wait for a slot, after noting that there are lookups, so that scans make room for them."""
         SCAN_TURNS.note_lookup()
         await super().acquire(key)
 
 
 class Capacity:
-    """The slots of one API. ``pool`` has the threads of both lanes."""
+    """The slots of one API.
+
+    ``pool`` has the threads for both queries and scans, and ``threads`` is the number for queries. ``max_open`` limits the open
+    requests.
+    """
 
     def __init__(self, pool: ThreadPoolExecutor, threads: int, max_open: int) -> None:
         self.lookups = LookupQueue(LOOKUP_SLOTS, WAIT_SECONDS, _refuse_waiting)
@@ -104,7 +114,7 @@ class Capacity:
         """Count a query during a ``with`` block. Statements count as scans, and lookups don't count.
 
         Raises:
-            ApiError: too many are open: in all, of the API key, or scans.
+            ApiError: there are too many open queries, too many scans, or too many of this API key.
         """
         free = self._max_open - self.open_count
         if free <= 0:
@@ -119,7 +129,7 @@ class Capacity:
         return _counting(self._open, (is_scan, key))
 
     def subscribe(self, key: str | None, free: int) -> AbstractContextManager[None]:
-        """Count a client of live rows during a ``with`` block. ``free``: for how many more there is room.
+        """Count a client of live rows during a ``with`` block. ``free`` is the number of clients that still fit.
 
         Raises:
             ApiError: its API key has too many.
@@ -150,7 +160,7 @@ async def run_while_connected[T](request: Request, work: Awaitable[T]) -> T:
     """Return the result of some work, or cancel it when the client disconnects.
 
     Raises:
-        ClientDisconnect: it has.
+        ClientDisconnect: the client has disconnected.
     """
     working = asyncio.ensure_future(work)
     waiting = asyncio.ensure_future(_wait_for_disconnect(request))

@@ -1,6 +1,7 @@
-"""What all routes share: one `Api` per process, and its request metrics.
+"""What all routes share: the `Api` object of the process, FastAPI's dependencies, and the request metrics.
 
-Requests are counted by the pattern of their route, never by path, key or series.
+A route gets the `Api` through `CurrentApi`, and the authenticated caller through `Caller`. Requests are counted by the pattern of
+their route, never by their path or by the key that they read.
 """
 
 import logging
@@ -33,7 +34,7 @@ Headers = Mapping[str, str]
 
 log = logging.getLogger(__name__)
 
-# The duration of a stream depends on its client.
+# Responses of these types are not timed, because the duration of a stream depends on its client.
 _STREAMS = ("text/event-stream", "application/x-ndjson", "text/csv", "application/vnd.apache.arrow.stream")
 OTHER = "other"
 _SQL = ("POST", "/v1/sql")
@@ -62,10 +63,22 @@ class ApiMetrics:
 
 @dataclass(slots=True)
 class Api:
-    """Everything that the routes need.
+    """Everything that the routes need. A part that is None is not offered by this API.
 
-    ``private_metrics``: only callers that may read the deployment's status get metrics. ``rules`` returns the names of all alert
-    rules; blocking. ``hide_record_errors`` returns a result of ``status`` without the errors that can quote events.
+    Attributes:
+        reader: reads rows from Cassandra.
+        cursors: signs and checks the cursors of paged responses.
+        capacity: limits concurrent work.
+        ready: returns why the API is not ready, or None.
+        declaration: describes the deployed views and tables.
+        private_metrics: whether only callers that may read the deployment's status get metrics.
+        status: returns the status of the deployment; blocking.
+        hide_record_errors: returns a result of ``status`` without the errors that can quote events.
+        live: serves the streams of changed rows.
+        rules: returns the names of all alert rules; blocking.
+        freshness: knows how up to date views are.
+        stored_views: reads the current rows with which a live stream can begin.
+        key_lookups: reads a few rows of a view without a thread.
     """
 
     reader: ApiReader
@@ -100,7 +113,10 @@ class Api:
             return await run_while_connected(request, lane.run(key_name, work))
 
     async def wait_for_views(self, tables: Collection[str], seconds: float) -> None:
-        """See `FreshnessService.wait`. A waiting request holds no thread, and does not count as a query."""
+        """Wait, for at most ``seconds``, until some views have all events that are acknowledged now.
+
+        A waiting request holds no thread, and does not count as a query.
+        """
         if self.freshness is None:
             raise ApiError("bad-parameter", "this API has no views", where="wait", hint="leave wait out")
         await self.freshness.wait(tables, seconds)

@@ -1,4 +1,8 @@
-"""The declared graph, without the topics that only carry copies: what reads what."""
+"""Builds the dataflow graph for ``GET /v1/declaration``, which the web page draws.
+
+Its nodes are external topics, the topics of tables, views and alert rules, and its edges show what reads what. Internal topics
+that only pass records on, such as the shuffle topic, are left out. The node of a view lists the steps of its plan.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -55,7 +59,10 @@ def _nodes_of_table(table: SqlTable, catalog: Catalog) -> Iterator[GraphNode]:
 
 
 def _list_inputs(reader: View, view: PlannedView, result_topics: Mapping[str, str]) -> Iterator[str]:
-    """Yield the nodes that a SELECT names. One without a node, such as a plain view, stands for those that it reads."""
+    """Yield the ids of the graph nodes that ``reader`` selects from. ``reader`` is ``view`` or a view that it depends on.
+
+    An input without a node, such as a view that is not materialized, is replaced by its own inputs.
+    """
     from fluvial.stream_apps.plan.views.references import find_references  # loads DuckDB
 
     tables = {name.lower(): table for name, table in view.tables.items()}
@@ -79,7 +86,7 @@ def _describe_view(view: PlannedView, result_topics: Mapping[str, str]) -> Graph
         details=f"by {key}" if key else "without a key",
         inputs=[GraphInput(node=topic, is_repartitioned=SHUFFLE in view.topics) for topic in topics],
         topic=view.result_topic,
-        # Which version is deployed can change while the page is open.
+        # The topics of both the present and the first version of the plan: which is deployed can change while the page is open.
         reads=list(dict.fromkeys([*view.topics.values(), *as_first_plan(view).topics.values()])),
         sql=view.declared.text,
         steps=[

@@ -1,4 +1,7 @@
-"""Fair queuing of work: no API key takes all slots, and nobody waits without a limit."""
+"""Fair queuing of the API's work: no API key takes all slots, and a wait can have a time limit.
+
+A slot is the right to run one piece of work, such as a query or a statement.
+"""
 
 import asyncio
 from collections import Counter, deque
@@ -9,7 +12,7 @@ from fluvial.serving.api.problems import ApiError
 
 
 class FairQueue:
-    """A free slot goes to the key with the fewest slots, and in turns among equal ones. For one event loop.
+    """Gives a free slot to the waiting key that holds the fewest, in turns among equal ones. Use it in one event loop.
 
     A key is the name of an API key. None stands for all clients of an API without keys, and can have all slots.
     ``refuse`` returns the error for work that has waited for ``wait_seconds``.
@@ -57,7 +60,7 @@ class FairQueue:
             raise
 
     def release(self, key: str | None) -> None:
-        """Pass a slot on."""
+        """Give back a slot of a key, and admit the waiting work that may run now."""
         self._running[key] -= 1
         self._free_slots += 1
         if key in self._waiting:

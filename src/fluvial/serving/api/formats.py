@@ -1,6 +1,7 @@
-"""Response formats: negotiated by the ``format`` parameter or the Accept header (RFC 9110), encoded by Arrow.
+"""Chooses the format of a response, and encodes Arrow batches in it: JSON, NDJSON, CSV or Arrow IPC.
 
-Whole columns are converted at once, without an object per cell.
+The ``format`` parameter or the Accept header (RFC 9110) decides. The format "columns" is JSON with an array for each column, for
+charts; "spreadsheet" is CSV without formulas. Whole columns are converted at once, without an object per cell.
 """
 
 import contextlib
@@ -128,7 +129,10 @@ def _print_column(column: pa.Array) -> pa.Array:
 
 
 def json_columns(column: pa.Array, edges: Sequence[int]) -> list[str]:
-    """Return the values between consecutive edges as comma-separated JSON, for charts: times as epoch ms, dates as text."""
+    """Return a comma-separated JSON text for each slice of a column. ``edges`` are the row indexes that bound the slices.
+
+    The values are for charts: times are epoch ms, and dates are text.
+    """
     if pa.types.is_timestamp(column.type):
         column = column.cast(pa.timestamp("ms", column.type.tz), safe=False).cast(pa.int64())
     if len(column) <= SMALL_BATCH_ROWS and is_number(column.type) and not pa.types.is_float32(column.type):

@@ -1,4 +1,9 @@
-"""Tells responses how fresh their views are, and lets requests wait. All share one observer, which only runs while they ask."""
+"""Tells the API's responses how up to date their views are, and lets requests wait for views.
+
+A view is complete through a time if Cassandra has the results of all events that Kafka had acknowledged by then. A
+`FreshnessObserver` finds that time by polling offsets in Kafka. All requests share one observer, which only polls while there are
+requests.
+"""
 
 import asyncio
 import time
@@ -15,12 +20,13 @@ COMPLETE_THROUGH_HEADER = "Fluvial-Complete-Through"
 # The pause between observations while no request waits, and how long they go on after the last request.
 QUIET_POLL_SECONDS = 1.0
 LINGER_SECONDS = 60.0
-# After a pause, a request gives the first observation so long. Kafka must not delay reads of Cassandra any further.
+# When polling starts again, a request waits this long for the first observation. Kafka must not delay reads of Cassandra any
+# further.
 FIRST_ANSWER_SECONDS = 0.5
 
 
 class FreshnessService:
-    """For use in the event loop, apart from `list_headers`."""
+    """Runs the observer in the background. Use it in the event loop; only `list_headers` may be called from threads."""
 
     def __init__(self, observer: FreshnessObserver, catalog: Catalog) -> None:
         self._observer = observer
@@ -34,7 +40,7 @@ class FreshnessService:
         self._wanted_until = 0.0
 
     async def prepare(self) -> None:
-        """Make sure that the freshness is observed."""
+        """Make sure that the observer is polling. If it was not, wait briefly for its first result."""
         if self.views and self._keep_observing():
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._observed.wait(), FIRST_ANSWER_SECONDS)
@@ -43,7 +49,7 @@ class FreshnessService:
         """Return when some views and external tables have all that is acknowledged now.
 
         Raises:
-            ApiError: a table is neither, or the time is up.
+            ApiError: a name is neither a view nor an external table, or the time is up.
         """
         try:
             find_awaited_views(self._catalog, tables)
@@ -70,7 +76,7 @@ class FreshnessService:
         return {COMPLETE_THROUGH_HEADER: iso_millis(datetime_from_ms(time_ms))} if time_ms else {}
 
     def _keep_observing(self) -> bool:
-        """Return whether the observations have only begun now."""
+        """Start the polling, or prolong it. Return whether this call has started it."""
         self._wanted_until = time.monotonic() + LINGER_SECONDS
         if self._task is not None and not self._task.done():
             return False

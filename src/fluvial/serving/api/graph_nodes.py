@@ -1,4 +1,4 @@
-"""The nodes of the declared graph."""
+"""The response models of the dataflow graph in ``GET /v1/declaration``: topics, views and alert rules, and what each reads."""
 
 from typing import Literal
 

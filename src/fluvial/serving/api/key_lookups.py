@@ -1,4 +1,8 @@
-"""Answers requests for a few rows of a view in the event loop; see `fluvial.base.query.key_lookups`."""
+"""Answers the requests of ``/v1/query`` that are lookups: reads of a few rows of a view by their keys.
+
+Lookups run in the event loop, without a thread. `fluvial.base.query.key_lookups` decides what is a lookup, and reads the rows.
+The route answers all other requests in the general way.
+"""
 
 from fluvial.base.query import QueryError
 from fluvial.base.query.key_lookups.rows import LookupRows
@@ -23,7 +27,7 @@ from fluvial.serving.api.queries import (
 async def look_up(
     api: Api, access: ReadAccess, request: RowsRequest, form: Format, *, packed: bool
 ) -> WholeBody | None:
-    """Return the response to a request; None if it is no lookup.
+    """Return the response to a request; None if it is no lookup. ``packed`` is whether the client accepts gzip.
 
     Raises:
         ApiError: it is invalid, access is denied, or Cassandra does not respond.

@@ -1,7 +1,11 @@
-"""Live rows: one consumer per result topic, shared by all subscribers of its table, and a bounded queue for each of them.
+"""Live streams for ``/v1/live``: sends the changed rows of views to clients as server-sent events.
 
-Result topics are read outside of any group, decoded in a thread and encoded as JSON. A subscriber that falls behind, or that
-resumes with the id of its last event, catches up from the log; see `live_queues`.
+A ``table`` here is the name of a view, and the log is its result topic. Each view with clients has a feed: one shared reader of
+that topic, outside of any consumer group. The feed offers its rows, already encoded as JSON, to the bounded queue of each client
+(a `Subscriber`).
+
+The id of an event is the client's position: the next offset in each partition. A subscriber that falls behind, or that resumes
+with such an id, catches up with a separate reader (`live_queues`). A "gap" event tells it that rows were missed.
 """
 
 import asyncio
@@ -30,7 +34,11 @@ CHANGED_GAP = '{"reason":"the view has changed"}'
 
 @dataclass(slots=True)
 class _TableFeed:
-    """A table with at least one client."""
+    """The shared reader of a view that has at least one client.
+
+    ``positions`` has the reader's next offset in each partition, once ``started`` is set. ``users`` counts the clients, including
+    those that are not yet among the ``subscribers``.
+    """
 
     subscribers: set[Subscriber]
     started: asyncio.Event
@@ -49,7 +57,12 @@ class _TableFeed:
 
 @dataclass(frozen=True, slots=True)
 class LiveEvent:
-    """A server-sent event. Some are made of a ``row``, and the last one has the reason of the ``end``, as in `Subscriber`."""
+    """A server-sent event.
+
+    Attributes:
+        row: the row or deletion that the event carries, if any.
+        end: in the last event of a stream, why it ends: dropped, failed, changed or closing.
+    """
 
     kind: str
     data: str
@@ -84,11 +97,11 @@ class LiveHub:
 
     @property
     def free_places(self) -> int:
-        """For how many more clients there is room."""
+        """The number of further clients that may connect."""
         return self._max - self._subscribers
 
     def tables(self) -> Mapping[str, tuple[str, ...]]:
-        """Return the tables with live rows, and the names of the parts of their keys."""
+        """Return the views that can be streamed, each with the names of its key columns."""
         return self.source.tables()
 
     @contextlib.asynccontextmanager
@@ -128,7 +141,11 @@ class LiveHub:
     async def follow(
         self, table: str, keys: Iterable[str], after: Positions | None, prefix: str
     ) -> AsyncIterator[AsyncIterator[LiveEvent]]:
-        """Like `subscribe`, for a client that is admitted."""
+        """Provide the events of a table to a client that `admit` has already counted.
+
+        The client gets the rows of ``keys`` (empty: all) that begin with ``prefix``, from the position ``after`` or else from now
+        on.
+        """
         feed = self._feed(table)
         feed.users += 1
         subscriber = Subscriber(frozenset(keys), self._queue_rows, {}, prefix=prefix)
@@ -188,6 +205,7 @@ class LiveHub:
             await _cancelled(feed.task)
 
     async def _read(self, table: str, feed: _TableFeed) -> None:
+        """Run a feed: read the result topic from its end, and offer each batch to all subscribers."""
         try:
             async with self.source.reading(table) as reading:
                 feed.positions |= {p: end for p, (_, end) in (await reading.bounds()).items()}
@@ -208,6 +226,7 @@ class LiveHub:
     async def _events(
         self, table: str, feed: _TableFeed, subscriber: Subscriber, after: Positions | None
     ) -> AsyncGenerator[LiveEvent]:
+        """Yield the events of one subscriber: its queued rows, gaps and heartbeats, until its stream ends."""
         if subscriber not in feed.subscribers:
             while not feed.started.is_set():
                 yield ping_event(table, after or {})
@@ -227,7 +246,7 @@ class LiveHub:
                 subscriber.has_gap = False
                 yield LiveEvent("gap", GAP)
             elif subscriber.waiting:
-                # It stays in the queue, which counts as empty only when all is sent.
+                # The portion stays in the queue while it is sent, so that the queue is only empty when all rows are sent.
                 portion, sent = subscriber.waiting[0], subscriber.sent
                 for number, row in enumerate(portion.rows, 1):
                     subscriber.rows -= 1

@@ -1,7 +1,8 @@
-"""The bounded queue of one live client, and how a client catches up when its rows do not fit.
+"""The bounded queue of one client of a live stream, and how the client catches up when its rows do not fit.
 
-The shared reader waits for no client. So after a burst, or a reconnection, a client is behind that reader. A separate reader
-then fills its queue from the log, at the client's pace, until it has reached the shared one.
+All clients of a view share one reader of the log, the view's result topic. That reader waits for no client, so after a burst or a
+reconnection a client is behind it. A separate reader then fills the client's queue from the log, at the client's pace, until it
+has reached the shared reader. `fluvial.serving.api.live` takes the rows from the queue and sends them.
 """
 
 import asyncio
@@ -37,10 +38,14 @@ class Subscriber:
     """One client. It receives the rows of ``keys`` (empty: all) that begin with ``prefix``.
 
     Attributes:
-        positions: the offsets before which its rows are queued or ``sent``.
-        rows: how many are ``waiting``; at most ``most_rows``.
-        has_gap: whether it must learn, before its next row, that the log has lost some.
-        is_behind: set while the shared reader passes it over.
+        positions: by partition, the offset before which all its rows are queued or sent.
+        sent: by partition, the offset before which all its rows are sent.
+        rows: the number of rows in the queue ``waiting``; at most ``most_rows``.
+        has_gap: whether it must be told, before its next row, that the log has lost rows.
+        ended: why its stream ends; empty while it goes on.
+        arrived: set to wake the sender, when there is something new to send.
+        emptied: set when the sender has removed an entry from the queue.
+        is_behind: set while the shared reader skips it, and a separate reader must fill its queue.
     """
 
     keys: frozenset[str]
@@ -140,6 +145,7 @@ class CatchUp:
             rows_before = subscriber.rows
 
     async def _take_turn(self, reader: LiveReader) -> None:
+        """Queue rows from a separate reader, until the subscriber has caught up or `TURN_SECONDS` have passed."""
         await self._move_into_log(reader)
         if self._rejoin():
             return
@@ -151,7 +157,7 @@ class CatchUp:
                 return
 
     async def _move_into_log(self, reader: LiveReader) -> None:
-        """Replace the subscriber's positions that the log does not have, and note the gap."""
+        """Move the subscriber's positions into the range of offsets that the log has. Note a gap if it has missed rows."""
         subscriber = self._subscriber
         bounds = await reader.bounds()
         # Partitions that its last event did not include have been added since.
@@ -167,7 +173,7 @@ class CatchUp:
             subscriber.arrived.set()
 
     async def _queue_batch(self, batch: LiveBatch, deadline: float) -> bool:
-        """Return whether all of its rows are queued before the deadline."""
+        """Queue the subscriber's rows of a batch, and return whether all have fitted before the deadline."""
         subscriber = self._subscriber
         rows: Sequence[LiveRow] = batch.select(subscriber.keys, subscriber.prefix)
         if (

@@ -1,4 +1,8 @@
-"""The rows of live streams, and the interface of their source."""
+"""The rows and batches of live streams (``/v1/live``), and the interface of the source that reads them.
+
+A live stream sends the changed rows of a view, here called a ``table``, from its result topic. A position has the next offset of
+each partition. A "gap" tells a client that it has missed changes, and must read the view again.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -14,15 +18,22 @@ ERASED_GAP = '{"reason":"an erasure has removed deletions after your last event"
 
 
 def name_cells(cells: Sequence[Any]) -> str:
-    """Return the ``key`` of a deletion that only has the cells of its key. It goes to the subscribers of all keys with these."""
+    """Return the `LiveRow.key` of a deletion that has only the cells of its key: the values as Cassandra stores them.
+
+    Several keys can have the same cells, so such a deletion goes to the subscribers of all these keys.
+    """
     return key_text(cells) + "%cells"
 
 
 @dataclass(frozen=True, slots=True)
 class LiveRow:
-    """A row: the key of its series as text (`key_text`), the offset after it, its JSON, and the kind of its event.
+    """A changed row, a deletion or a gap.
 
-    ``identity`` is its `ROW`, which all of its versions share.
+    Attributes:
+        key: the row's key in its view, as text (`key_text`).
+        next_offset: the offset after its record.
+        identity: a text that all versions of the row share, and no other row has.
+        version: its generation and offset as one number. The higher version wins.
     """
 
     key: str
@@ -50,7 +61,7 @@ class LiveBatch:
         rows = self._select_rows(keys, prefix)
         if self.gap_offset is None:
             return rows
-        # For every key, or the gap would show which one was erased.
+        # Subscribers of all keys get the gap. Otherwise it would reveal which key was erased.
         before = bisect_right(rows, self.gap_offset, key=lambda row: row.next_offset)
         return (*rows[:before], LiveRow("", self.gap_offset + 1, ERASED_GAP, "gap"), *rows[before:])
 

@@ -4,6 +4,9 @@
                       the sink's commit,        the end of the log,
                       before the table is read  after that
 
+The log is the view's result topic, which the sink writes to the view's Cassandra table. A rebuild computes the view again
+with a higher generation, the leading part of each row's version. Readers get the new rows when `fluvial apply` switches over.
+
 The table has all records before the commit, and perhaps any later ones. Merging it with the records from the commit to the end
 gives the view as of that end, however far the sink lags. That is the snapshot. The changes continue from there, without those
 that are not newer than what the client has: a restarted worker repeats some.
@@ -54,7 +57,7 @@ class StoredView(Protocol):
         ...
 
     def read_generation(self, max_age_seconds: float) -> ViewGeneration:
-        """Return its generation, as it was at most so long ago."""
+        """Return the view's generation, as it was at most ``max_age_seconds`` ago."""
         ...
 
     def read_rows(self) -> Iterator[Sequence[LiveRow]]:
@@ -177,6 +180,7 @@ class SnapshotStream:
         return ends
 
     def _merge(self, versions: RowVersions, rows: Sequence[LiveRow]) -> None:
+        """Add the client's rows among ``rows`` to the snapshot, except those of a rebuild that readers do not get yet."""
         if self._awaits_switch:
             rows = [row for row in rows if not self._is_of_rebuild(row)]
         else:  # workers may have a higher `worker.generation` than this process
@@ -211,6 +215,7 @@ class SnapshotStream:
         return event.row is None or versions.admit(event.row)
 
     async def _check_held(self, max_age_seconds: float) -> None:
+        """End the stream unless readers still get the rows from before the rebuild."""
         if not (await asyncio.to_thread(self._stored.read_generation, max_age_seconds)).is_held:
             raise StreamEndedError(CHANGED)
 

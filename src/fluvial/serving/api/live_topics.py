@@ -1,4 +1,9 @@
-"""Reads result topics for live streams, and encodes their rows as JSON."""
+"""Reads the result topics of views for live streams (``/v1/live``), and encodes their rows as JSON.
+
+A ``table`` here is the name of a view. Its layout describes its columns and key. Decoded records are first converted to cells,
+the values as Cassandra stores them, so that rows from the topic and from Cassandra get the same JSON. Where a cell cannot hold a
+value exactly, the column `EXACT` has that value. Erased records are left out.
+"""
 
 import asyncio
 import time
@@ -48,7 +53,7 @@ class ResultTopics:
         return {name: view.layout.key for name, view in sorted(self._views.items())}
 
     def identify(self, table: str) -> object:
-        """Return what an edit of a view changes."""
+        """Return a value that changes when a view is edited: its digest and layout. It is None for an unknown view."""
         view = self._views.get(table)
         return None if view is None else (view.digest, view.layout)
 
@@ -139,7 +144,7 @@ class LiveViewEncoder:
 
 
 def encode_stored_rows(layout: ViewLayout, cells: pa.Table, versions: I64) -> list[LiveRow]:
-    """Return rows of a view's table like those of its topic, but without offsets. Blocking."""
+    """Encode rows from a view's Cassandra table in the same way as records of its topic. Their offsets are 0. Blocking."""
     batch = _read_view_values(layout, cells, versions)
     keys = _name_keys(layout, cells, np.zeros(len(cells), np.bool_))
     return _list_view_rows(keys, batch, np.zeros(len(cells), np.int64), versions)
@@ -154,6 +159,7 @@ def _read_view_values(layout: ViewLayout, cells: pa.Table, versions: I64) -> pa.
 
 
 def _name_keys(layout: ViewLayout, cells: pa.Table, is_deleted: Mask) -> list[str]:
+    """Return the `LiveRow.key` of each row."""
     if not layout.key:
         return [""] * len(cells)
 

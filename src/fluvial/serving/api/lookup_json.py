@@ -1,4 +1,8 @@
-"""Encodes the rows of a lookup as JSON, with the same values as `json_cells`."""
+"""Encodes the rows of a lookup, a read of a few rows by key, as JSON.
+
+The rows are Python values, and are encoded without Arrow where possible. The values are the same as those of `json_cells`, which
+encodes the Arrow columns of larger results.
+"""
 
 import math
 from collections.abc import Sequence
@@ -45,7 +49,7 @@ def _encode_column(column: PlainColumn) -> Sequence[str]:
 
 
 def _encode_values(kind: pa.DataType, values: list[Any]) -> Sequence[str] | None:
-    """Return None for types that are left to Arrow."""
+    """Return the JSON of each value, none of which is null; None for types that are left to Arrow."""
     if pa.types.is_string(kind):
         return list(map(encode_basestring, values))
     if pa.types.is_integer(kind):
@@ -81,7 +85,7 @@ def _encode_decimals(numbers: list[int], scale: int) -> list[str]:
 
 
 def _encode_times(micros: list[int], zone: str) -> list[str]:
-    """All have as many digits as the one that needs the most."""
+    """Return epoch microseconds as JSON times. All get as many fractional digits as the most precise one needs."""
     divisor = math.gcd(1_000_000, *micros)
     unit: Any = "s" if divisor == 1_000_000 else "us" if divisor % 1_000 else "ms"
     return [f'"{text}{zone}"' for text in np.datetime_as_string(np.array(micros, "datetime64[us]"), unit).tolist()]

@@ -6,7 +6,10 @@ Each column is followed through subqueries and other views to the tables. Aggreg
     min(low) of min(power) AS low                  min(power)
     sum(total) / sum(readings)                     avg(power)
 
-This is a comparison of syntax for charts, which does not prove that values are equal. What it does not know counts as different.
+`view_series` uses the result to let a chart switch between such views. To trace a column is to follow it in this way. A `Tree`
+is a node of DuckDB's syntax tree, and its signature is a text by which trees are compared.
+
+This comparison of syntax does not prove that values are equal. Constructs that it does not know count as different.
 Importing this loads DuckDB.
 """
 
@@ -45,7 +48,7 @@ _ROLES: dict[str, Role] = {
     "min": "least",
     "max": "greatest",
 }
-# By an aggregate: those of smaller buckets from which it computes their value for a larger one.
+# For each outer aggregate, the inner aggregates that it combines. For example, a sum of counts is the count of a larger bucket.
 _COMBINED = {
     **{name: (name,) for name in ("min", "max", "avg", "fsum", *_PICKS)},
     "sum": ("sum", "fsum", *_COUNTS),
@@ -54,7 +57,7 @@ _COMBINED = {
 }
 # These only change how their first argument is shown.
 _COSMETIC = ("round", "nullif")
-# Their windows divide the time, and their constants only say how.
+# Table functions whose windows divide the time without overlap. Their constant arguments only set the windows, and are ignored.
 _TILING_FUNCTIONS = ("tumble", "hold", "increase", "resample")
 
 
@@ -64,7 +67,7 @@ class Relation:
 
     Attributes:
         columns: by name in lower case, each as an expression of columns of tables, which are named ``table.column``.
-        conditions: the signatures of all that selects its rows.
+        conditions: the signatures of the filters, join conditions and other clauses that select its rows.
         level: how often its rows have been aggregated. Only at level 0 does counting them count events.
     """
 
@@ -87,7 +90,7 @@ def trace_view(view: PlannedView) -> Relation:
 
 
 def find_role(expression: Tree) -> tuple[Role, str | None]:
-    """Return the kind of a traced column, and the first column of a table that it reads."""
+    """Return the role of a traced column, such as "count" or "mean", and the first column of a table that it reads."""
     fields = (column_of(part) or "" for part in find(arguments_of(expression) or expression, _is_column))
     return _ROLES.get(function_of(expression), "other"), next((name.rpartition(".")[2] for name in fields), None)
 
@@ -144,7 +147,10 @@ def _is_formality(condition: Tree) -> bool:
 
 
 def _mark_aggregates(expression: Tree, level: int) -> Tree:
-    """Give the aggregates of groups other signatures than those of events. `_reduce` finds those that are equal nevertheless."""
+    """Add the ``level`` of their input to aggregates, so that those of groups and of events get different signatures.
+
+    `_reduce` finds the ones that are equal nevertheless.
+    """
     marked: Tree = rewrite(expression, lambda part: part | {"level": level} if is_aggregate(part) else None)
     return marked
 

@@ -1,6 +1,7 @@
-"""Routes that validate their parameters as one model.
+"""A faster kind of FastAPI route, which validates all query parameters as one pydantic model.
 
-FastAPI still documents them. Its own validation and its dependencies take as long as all the rest of a lookup.
+FastAPI's own validation and dependency injection take as long as all the rest of a lookup by key, so these routes bypass both.
+FastAPI still documents them.
 """
 
 from collections.abc import Callable, Coroutine

@@ -1,4 +1,7 @@
-"""The documentation of the API: OpenAPI 3.1, and an HTML page without scripts."""
+"""The documentation of the API: OpenAPI 3.1, and an HTML page without scripts.
+
+The models here only describe the responses. The routes encode their JSON themselves.
+"""
 
 from html import escape
 from typing import Any

@@ -1,8 +1,11 @@
-"""Request parameters: a model per route, their validation, and cursors. Pure functions.
+"""The parameters of the API's routes: a pydantic model for each route, their validation, and the cursors of paged responses.
 
 A cursor is a signed position in the response to a query. It is opaque to clients, and valid for that query and a limited
 time only: base64url(HMAC-SHA256(secret, payload)[:16] + payload). The payload is JSON: a digest of the query, the time of
 creation, and the position.
+
+In requests, a ``table`` is the name of a view, and a key selects the rows with these values in the view's key columns.
+``NAME:auto`` lets the API choose among the views ``NAME_…``, which have different time buckets. Nothing here performs I/O.
 """
 
 import base64
@@ -240,7 +243,7 @@ class NoParameters(Parameters):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Maximum numbers of rows (of JSON responses) and keys."""
+    """The limits of a request: the maximum and the default number of rows in a JSON response, and the maximum of keys."""
 
     rows: int
     default_rows: int
@@ -249,9 +252,10 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class RowsRequest:
-    """A validated request for rows. ``limit`` 0: no limit (streams).
+    """A validated request for rows, with the fields of `RowsParameters`. A ``limit`` of 0 means none, as in streams.
 
-    It has ``local_bounds`` instead of a ``span`` if only the zone of its view can say which instants they are.
+    ``span`` is the time range. If the bounds are local times and the request names no zone, they are kept as ``local_bounds``
+    until the zone of the view is known.
     """
 
     table: str
@@ -271,7 +275,7 @@ class RowsRequest:
     values: Values = "native"
 
     def span_in(self, zone: str | None) -> TimeRange | None:
-        """Return its time range, for a view that has a zone or none.
+        """Return the time range. ``zone`` is the time zone for local bounds, or None if there is none.
 
         Raises:
             ApiError: its local bounds are invalid, or have no zone.

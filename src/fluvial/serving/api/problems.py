@@ -36,7 +36,15 @@ KINDS: Mapping[str, tuple[int, str]] = {
 
 
 class ApiError(FluvialError):
-    """A request that cannot be processed. ``kind`` is one of `KINDS`, ``where`` the parameter that is the cause, if any."""
+    """A request that cannot be processed. `response` turns it into problem details.
+
+    Attributes:
+        kind: a key of `KINDS`.
+        where: the parameter that is the cause, if any.
+        estimate: for a statement that would read too much, a ``max_read`` that allows it.
+        position: for an error in a statement, the number of code points before it.
+        allowed_method: the Allow header of a 405 response.
+    """
 
     def __init__(
         self,

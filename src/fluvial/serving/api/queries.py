@@ -1,8 +1,12 @@
-"""From a request to its rows: find the table, plan the query, read its pages, and send them as one body or as a stream.
+"""Answers ``/v1/query``: finds the view, plans the query, reads its pages, and sends them as one body or as a stream.
 
 Reading blocks. A streamed chunk is made in a thread when the client has taken the one before. So memory is bounded by a
 chunk and the pages read ahead, a slow client delays only its own response and holds no thread, and reading stops when the
 client disconnects.
+
+A table here is the Cassandra table of a view, and a page is a batch of its rows with the position after them. A cursor is such a
+position, signed, from which the next request continues. To fill is to add rows for windows that have none. ``packed`` means
+compressed with gzip, or that the client accepts that.
 """
 
 import contextlib
@@ -62,7 +66,14 @@ class OutdatedPlanError(ApiError):
 
 @dataclass(frozen=True, slots=True)
 class PlannedQuery:
-    """A planned query of a table, and how its response shows the rows."""
+    """A planned query of a table, and how its response shows the rows.
+
+    Attributes:
+        columns: the columns of the response.
+        canonical: the text that identifies the request in its cursors.
+        zone: the time zone to which times are converted, if any.
+        values: "text" prints numbers and bytes as strings.
+    """
 
     table: QueryTable
     query: Query
@@ -95,7 +106,7 @@ class PlannedQuery:
         return in_zone(print_values(batch) if self.values == "text" else batch, self.zone)
 
     def key_texts(self, number: int) -> tuple[str, ...]:
-        """The parts of a key, as text."""
+        """Return the parts of the query's key with the index ``number``, as text."""
         return tuple(map(part_text, self.query.keys[number]))
 
 
@@ -117,7 +128,7 @@ def plan_query(
 
 
 def repeat_after_edit[T](reader: ApiReader, plan_and_read: Callable[[], T]) -> T:
-    """Return the result of a function, which runs again if an edit has just dropped a column that it reads."""
+    """Return the result of ``plan_and_read``. Call it again if an edit of the view has just dropped a column that it reads."""
     try:
         return plan_and_read()
     except OutdatedPlanError:
@@ -131,7 +142,7 @@ def plan_on_table(
     access: ReadAccess,
     after: Position | None = None,
 ) -> PlannedQuery:
-    """Like `plan_query`, for a table that the caller may read."""
+    """Validate a request against a table that the caller may read, and plan the query from the position ``after``."""
     asks_for_newest = request.order == "newest" and request.limit > 0 and request.fill is None
     zone = request.zone or table.zone
     span = request.span_in(zone)
@@ -246,7 +257,7 @@ def make_cursor(planned: PlannedQuery, last: Position, cursors: CursorSigner) ->
 
 
 def unavailable(e: QueryError, table: str, consistency: str | None = None) -> ApiError:
-    """Return the error for the client when Cassandra does not respond; the cause is only logged."""
+    """Return the error for the client when a read has failed. If Cassandra does not respond, the cause is left out."""
     if isinstance(e, DroppedColumnError):
         return OutdatedPlanError("unavailable", e.message, retry_after_seconds=2, hint=e.hint)
     if isinstance(e, RemovedViewError):
@@ -292,7 +303,7 @@ def check_keys(table: str, names: Sequence[str], keys: Sequence[tuple[str, ...]]
 
 
 def live_keys(table: QueryTable, keys: Sequence[tuple[str, ...]]) -> list[str]:
-    """Return each ``key`` that a `LiveRow` of some keys of a view can have.
+    """Return all texts under which a live stream can deliver the rows and deletions of some keys of a view.
 
     Raises:
         ApiError: a text is no value of its column.
@@ -304,6 +315,7 @@ def live_keys(table: QueryTable, keys: Sequence[tuple[str, ...]]) -> list[str]:
 
 
 def _table(reader: ApiReader, request: RowsRequest, chosen: str | None, access: ReadAccess) -> QueryTable:
+    """Return the table of a request. For ``NAME:auto``, choose the resolution, unless a cursor has ``chosen`` it already."""
     if not request.table.endswith(AUTO) or chosen is not None:
         return find_table(tables(reader), chosen or request.table, access)
     if (span := request.span_in(None)) is None:
@@ -333,6 +345,7 @@ def _check_columns(table: QueryTable, request: RowsRequest) -> None:
 
 
 def _place(table: str, last: Position) -> list[Any]:
+    """Return a position as the JSON data of a cursor. `_position` reverses this."""
     return [table, last.key, [_to_json(v) for v in last.row]]
 
 
@@ -435,7 +448,10 @@ def wrap_rows(planned: PlannedQuery, rows: str, cursor: str | None) -> str:
 
 
 def _columns(planned: PlannedQuery, found: list[Page], cursor: str | None) -> str:
-    """Encode all keys from the first to the last one of the response, including those without rows."""
+    """Encode the format "columns": for each key, an array of values per column.
+
+    It has all keys from the first to the last one of the response, including those without rows.
+    """
     names = [name for name, _ in planned.table.key] if any(planned.query.keys) else []
     shown = [c for c in planned.columns if c not in names]
     first = planned.query.after.key if planned.query.after else 0
@@ -458,7 +474,10 @@ def _columns(planned: PlannedQuery, found: list[Page], cursor: str | None) -> st
 
 
 class ChunkReader:
-    """An iterator whose steps run in threads, one at a time. It can be closed during a step."""
+    """Produces the chunks of a streamed response in the threads of ``lane``, one at a time.
+
+    It can be closed while a chunk is being made. ``key_name`` is the API key whose share of the threads it uses.
+    """
 
     def __init__(self, made: Iterator[bytes], lane: ThreadShare, key_name: str | None) -> None:
         self._made = made

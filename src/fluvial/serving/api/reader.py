@@ -1,6 +1,7 @@
-"""Where the API reads from: the `ApiReader` protocol, and Cassandra through a session that can only execute SELECTs.
+"""How the API reads views and alerts: the `ApiReader` protocol, and its implementation for Cassandra.
 
-All calls block; the application makes them in threads.
+The Cassandra session is wrapped so that it can only execute SELECTs. A table is the Cassandra table of a view, and a series is
+the rows with one key in it. All calls block, so the application makes them in threads.
 """
 
 import copy
@@ -59,7 +60,10 @@ class ApiReader(Protocol):
         ...
 
     def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:
-        """Return series of a table, ordered by their text; columns key, first_seen, last_seen."""
+        """Return up to ``limit`` series whose key begins with ``prefix`` and follows ``after``, ordered by their text.
+
+        The columns are key, first_seen and last_seen.
+        """
         ...
 
     def name_series(self, table: QueryTable, listed: pa.Table, consistency: str | None) -> pa.Table:
@@ -129,7 +133,7 @@ class CassandraReader:
         self.key_lookups = KeyLookups(LoopSession(self._session), keyspace)
         self._tables: Sequence[QueryTable] = ()
         self._until = 0.0
-        #: Those of SQL. Searches for keys share them.
+        #: The readers that SQL statements use, by view. Searches for keys share them.
         self.view_readers: Mapping[str, LazyViewReader] = {}
 
     def tables(self) -> Sequence[QueryTable]:

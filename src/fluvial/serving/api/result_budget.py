@@ -1,4 +1,7 @@
-"""One memory budget for all results of statements, from their first row until the client has taken the last."""
+"""One memory budget for the results of all SQL statements, from their first row until the client has taken the last.
+
+Each result has a `Reservation` that grows with it. A statement is refused if its result does not fit.
+"""
 
 import threading
 
@@ -21,7 +24,7 @@ class ResultBudget:
         self._lock = threading.Lock()
 
     def open(self, key: str | None) -> "Reservation":
-        """Return an empty reservation for a result of an API key, by its name; None in an API without keys."""
+        """Return an empty reservation for a result. ``key`` is the name of the API key, or None in an API without keys."""
         reservation = Reservation(self, key)
         with self._lock:
             self._sizes[reservation] = 0
@@ -40,7 +43,7 @@ class ResultBudget:
             self._sizes[reservation] = 0
             of_all = sum(self._sizes.values())
             of_key = sum(held for other, held in self._sizes.items() if other.key and other.key == reservation.key)
-            # A single result has the memory limit of its statement.
+            # A result is never refused if it is the only one. The memory limit of its statement bounds it.
             if of_key and of_key + size > self._share_bytes:
                 raise _refusal("the API key", self._share_bytes)
             if of_all and of_all + size > 2 * self._share_bytes:
@@ -67,7 +70,7 @@ class Reservation:
         self._budget.release(self)
 
     def resize(self, size: int) -> None:
-        """See `ResultBudget.resize`."""
+        """Set the size of the result in bytes. Raise an `ApiError` if other results leave too little of the budget."""
         self._budget.resize(self, size)
 
 

@@ -1,4 +1,9 @@
-"""Routes of Cassandra tables, series, rows, live rows, the status and alerts."""
+"""The routes ``/v1/tables``, ``/v1/series``, ``/v1/query``, ``/v1/live``, ``/v1/status`` and ``/v1/alerts``.
+
+A table here is a view, which is stored in a Cassandra table, and a series is the rows with one key in it. Each route checks the
+caller's access, and runs blocking reads in the API's threads. A query is tried as a lookup of a few rows first, which needs no
+thread; otherwise it is answered as one body or as a stream. ``packed`` means that the client accepts gzip.
+"""
 
 import asyncio
 import dataclasses
@@ -322,7 +327,7 @@ def jsonable(value: Any) -> Any:
 
 
 class _Live(StreamingResponse):
-    """A stream of events. However it ends, the client is unsubscribed."""
+    """The response of ``/v1/live``: a stream of server-sent events. However it ends, the client is unsubscribed."""
 
     def __init__(
         self, api: Api, table: str, events: AsyncIterator[LiveEvent], check: KeyCheck, stack: AsyncExitStack

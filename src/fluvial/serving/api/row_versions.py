@@ -1,7 +1,10 @@
-"""The newest version of each row that one live client gets, in a temporary SQLite database.
+"""The newest version of each row that one client of a live stream gets, in a temporary SQLite database.
 
-It stays in memory up to `CACHE_KIB`, and beyond that in a file without a name. Versions compare as in Cassandra: the higher one
-wins, and a deletion wins against a row with the same version.
+A stream can begin with a snapshot: the current rows of a view, merged from Cassandra and the result topic. This module does the
+merging. It then remembers the versions that were sent, so that the stream can drop changes that are not newer.
+
+The database stays in memory up to `CACHE_KIB`, and beyond that in a file without a name. Versions compare as in Cassandra: the
+higher one wins, and a deletion wins against a row with the same version.
 """
 
 import hashlib
@@ -98,5 +101,8 @@ class RowVersions:
 
 
 def _digest(row: LiveRow) -> bytes:
-    """An identity contains the row's key, which must not stay here after an erasure."""
+    """Return a hash of a row's identity.
+
+    The identity itself contains the row's key, which must not stay here after an erasure.
+    """
     return hashlib.blake2b(row.identity.encode(), digest_size=16).digest()

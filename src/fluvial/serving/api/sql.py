@@ -1,4 +1,8 @@
-"""The route of SQL statements."""
+"""The route ``POST /v1/sql``: it validates the body, runs the statement, and encodes the result.
+
+A lookup, which reads a few rows of a view by key, is answered in the event loop. Any other statement is run to its end by the
+`StatementRunner`. Its result then counts against a memory budget, through a reservation, until the client has taken it.
+"""
 
 import gzip
 from collections.abc import Iterator
@@ -200,6 +204,7 @@ async def _read_body(request: Request) -> SqlBody:
 
 
 def _limit(body: SqlBody, form: Format, api: Api) -> int | None:
+    """Return the maximum number of rows in the response; None if there is no limit."""
     if form in STREAMS:
         return body.limit
     if form != "json":

@@ -64,7 +64,9 @@ class StatementRunner:
         turn: AbstractAsyncContextManager[None],
         dialect: Dialect = "duckdb",
     ) -> LookupRows | None:
-        """See `Database.look_up`. It waits for no other statement.
+        """Return the rows of a statement that only reads a few rows of a view by key; None for any other statement.
+
+        It runs in the event loop and waits for no other statement, only for ``turn``, a slot for lookups.
 
         Raises:
             ApiError: it is refused or fails.
@@ -97,7 +99,7 @@ class StatementRunner:
             cancelled.set()
 
     async def list_results(self, statement: str, options: Options, key: str | None) -> list[str]:
-        """See `Database.list_results`. ``key`` is the name of the caller's API key."""
+        """Return the views and external tables that a statement reads. ``key`` is the name of the caller's API key."""
         return await self._run_in_slot(key, partial(self.database.list_results, statement, options))
 
     async def _run_in_slot[T](self, key: str | None, work: Callable[[], T]) -> T:
@@ -110,7 +112,10 @@ class StatementRunner:
                 raise _problem(error, self.database.settings.max_read_ceiling) from error
 
     def replace_database(self, database: Database) -> None:
-        """Give further statements other declarations. Those that have arrived keep theirs, for as long as they may take."""
+        """Run further statements in a database with changed declarations.
+
+        The previous database is closed when the statements that have already arrived must have ended.
+        """
         self._replaced.append(self.database)
         self.database = database
         longest_seconds = database.settings.wait_seconds + database.settings.timeout_seconds
@@ -139,6 +144,7 @@ class StatementRunner:
 
 
 def _problem(error: FluvialError, max_read_ceiling: int | None) -> ApiError:
+    """Return the API's error for a failed statement."""
     match error:
         case TooMuchToReadError():
             estimate = None if max_read_ceiling and error.sufficient > max_read_ceiling else error.sufficient

@@ -1,4 +1,8 @@
-"""What the snapshots of live streams read: the tables of views, the offsets of their sinks, and their rebuilds."""
+"""Reads what a live stream needs to begin with the current rows of a view, its snapshot.
+
+That is the view's Cassandra table, the offsets that the sink has committed in its result topic, and its generation, which a
+rebuild raises. `fluvial.serving.api.live_snapshots` combines them.
+"""
 
 import math
 import time
@@ -32,7 +36,7 @@ class StoredViews:
         self._deployment_read_at = -math.inf
 
     def open(self, view: str, keys: Sequence[Sequence[str]]) -> StoredView:
-        """Return the rows of some keys of a view; without keys, all rows."""
+        """Return a reader of some keys of a view; without keys, of all its rows."""
         return _StoredView(self, self.views[view], keys)
 
     @cached_property

@@ -1,4 +1,9 @@
-"""What charts and the overview of a fleet must know about views: their steps, their measures, and which ones belong together."""
+"""Describes views as time series, for the charts and the overview of devices on the web page.
+
+A view is regular if its times have a fixed distance, its step. Its measures are its numeric columns. Regular views that compute
+the same measure from the same events with different steps are resolutions of each other, among which a chart can switch. A view
+with one row for each key has the latest rows. `fluvial.serving.api.measures` traces each column to the tables that it comes from.
+"""
 
 import hashlib
 from collections.abc import Callable, Sequence
@@ -47,7 +52,11 @@ class ViewSeries(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class _Traced:
-    """A view. Those with an equal ``subject`` have the same tables and key, and with ``selection`` also the same events."""
+    """A view, with the values by which it is compared with others.
+
+    Views with an equal ``subject`` have the same tables and key. If their ``selection`` is equal too, they aggregate the same
+    events.
+    """
 
     name: str
     series: ViewSeries
@@ -117,7 +126,10 @@ def _find_step_ms(hints: ReadingHints) -> int | None:
 
 
 def _is_label(view: PlannedView, name: str) -> bool:
-    """The end of a window and a flag such as ``final`` follow from its start, although they may be among its groups."""
+    """Return whether a grouping column can tell series apart.
+
+    Times and flags cannot: the end of a window and a flag such as ``final`` follow from the window's start.
+    """
     return not view.layout.sql_types[name].startswith(("TIMESTAMP", "DATE", "BOOLEAN"))
 
 

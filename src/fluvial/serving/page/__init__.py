@@ -1,6 +1,6 @@
 """The web page of `fluvial api`: static files without a build step, and their HTTP headers.
 
-Each view is a query string of ``/`` (``/?view=views&table=…``), so a server only needs the routes ``GET /`` (`INDEX`) and
+Each screen is a query string of ``/`` (``/?view=views&table=…``), so a server only needs the routes ``GET /`` (`INDEX`) and
 ``GET /static/…`` (`STATIC`). The libraries in ``static/vendor/`` are written by ``deploy/page-libraries/build.js``.
 """
 

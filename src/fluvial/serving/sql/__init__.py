@@ -2,6 +2,7 @@
 
 DuckDB parses, plans and runs a statement in a `sandbox` process. `statements` checks what it has parsed, and `demands` reads
 from its plan which rows and columns of each table are needed. The `sources` of the tables supply only those.
+`database` connects these steps, and is the entry for the API, commands and the library.
 """
 
 from fluvial.serving.sql.database import Database, Options, Result, connect

@@ -1,4 +1,4 @@
-"""The logins and statements of a connection in the access log.
+"""Writes the logins and statements of a MySQL connection to the API's access log.
 
 A line has neither the text of a statement nor the user name: either can contain a secret.
 """
@@ -33,7 +33,10 @@ class ConnectionLog:
 
     @contextmanager
     def request(self, method: str) -> Iterator[AccessLogEntry]:
-        """Log a request at the end of a block, with the name of the API key that was checked in it."""
+        """Log a login or statement at the end of a block, with the name of the API key that was checked in the block.
+
+        The block sets the ``status`` of the yielded entry.
+        """
         write = begin_request()
         request = AccessLogEntry(method)
         sent_before = self.stream.sent_bytes

@@ -1,4 +1,4 @@
-"""Arrow columns in MySQL's types and text protocol."""
+"""Converts Arrow results for MySQL clients: the MySQL type of each column, and the packets of the text protocol."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -19,7 +19,7 @@ _MAX_PLAIN_SCALE = 6
 
 @dataclass(frozen=True, slots=True)
 class MysqlType:
-    """A type as DDL names it, and as a result describes it."""
+    """A MySQL type: its ``name`` in DDL, and the ``code``, ``length`` and ``decimals`` in a result's column definition."""
 
     name: str
     code: Any

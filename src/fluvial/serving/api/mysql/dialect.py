@@ -1,4 +1,8 @@
-"""Parse MySQL's dialect, in which DuckDB's own functions and most of its clauses are extensions."""
+"""Parses the statements of MySQL clients with sqlglot, for `translation` to turn them into DuckDB's SQL.
+
+The dialect is MySQL's, extended by DuckDB's own functions and most of its clauses. The module also decodes hexadecimal strings,
+and recognizes statements about the session or the catalogue.
+"""
 
 import logging
 import re
@@ -40,7 +44,10 @@ logging.getLogger("sqlglot").disabled = True
 
 
 class ClientDialect(MySQL):
-    """MySQL without backslash escapes, as the server announces, and with DuckDB's meaning of what tools never write."""
+    """MySQL's dialect without backslash escapes, as the server announces it.
+
+    Syntax that MySQL tools never write, such as ``||`` and double quotes, has DuckDB's meaning.
+    """
 
     DPIPE_IS_STRING_CONCAT = True
     INDEX_OFFSET = 1
@@ -59,7 +66,7 @@ class ClientDialect(MySQL):
         }
 
     class Parser(MySQLParser):
-        """The ANTI of an ANTI JOIN is not the alias of a table."""
+        """Accepts DuckDB's casts and joins, and notes `NATIVE` and `SOURCE_TEXT`. The ANTI of an ANTI JOIN is not an alias."""
 
         FUNCTIONS: ClassVar[Any] = {name: f for name, f in MySQLParser.FUNCTIONS.items() if name in _LEFT_TO_SQLGLOT}
         FUNCTION_PARSERS: ClassVar[Any] = {

@@ -1,6 +1,9 @@
 """MySQL's functions as macros of DuckDB, where DuckDB lacks them or means something else by their names.
 
-The sandbox expands macros within its limits. Copying arguments in the API would take exponential time for nested calls.
+The tables below map a signature to the body of its macro, whose name gets `PREFIX`. `translation` replaces calls with these
+macros, and sends their DDL with the statement. DuckDB expands them in the sandbox, a process with limits on time and memory.
+Expanding them in the API would copy their arguments, which takes exponential time for nested calls.
+
 ``tests/unit/serving/sql/test_mysql_dialect.py`` compares the values with those of a MariaDB server.
 """
 
@@ -154,7 +157,7 @@ def has_macro(name: str, arguments: int) -> bool:
 
 
 def create_macros(names: Iterable[str]) -> str:
-    """Return the DDL of the macros among some functions, each after those that it calls."""
+    """Return the DDL of the macros among some function names, each after the macros that it calls."""
     created: dict[str, str] = {}
 
     def create(name: str) -> None:

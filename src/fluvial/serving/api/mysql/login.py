@@ -1,4 +1,4 @@
-"""Logins with an API key as the password, and any user name.
+"""The login of MySQL clients, with an API key as the password and any user name.
 
 Only digests of the keys are stored, so the server needs the password itself. MySQL's default method, ``caching_sha2_password``,
 has an exchange for that, which clients support without options: over TLS, or encrypted with the server's RSA key.

@@ -1,6 +1,7 @@
-"""Accept connections of the MySQL protocol. mysql-mimic exchanges the handshake and dispatches commands.
+"""The API's server for the MySQL protocol: it accepts connections, logs clients in, and sends results.
 
-tests/contract/test_mysql_mimic_internals.py verifies the internals that this package uses.
+The library mysql-mimic exchanges the handshake and dispatches commands. A `ClientSession` executes the statements of each
+connection. tests/contract/test_mysql_mimic_internals.py verifies the library's internals that this package uses.
 """
 
 import asyncio

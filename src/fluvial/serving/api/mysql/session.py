@@ -1,4 +1,9 @@
-"""The statements of one client: its variables, questions about the catalogue, and SQL."""
+"""Executes the statements of one MySQL client, and keeps its session variables.
+
+SET, USE, KILL, transactions and some SHOW statements are answered here. A lookup of a few rows by key is read directly. Other
+queries are translated from MySQL's dialect and run by DuckDB, through the API's `StatementRunner`. A statement that is not valid
+in MySQL's dialect is tried in DuckDB's. A slot is one of the places for statements that run at the same time.
+"""
 
 import asyncio
 import math
@@ -72,7 +77,7 @@ class _Call:
 
 
 class ClientSession(Session):  # type: ignore[misc]
-    """Returns results as Arrow tables. ``sessions`` has all open ones by the ids of their connections."""
+    """The session of one connection. ``sessions`` has all open sessions by the ids of their connections, for KILL."""
 
     def __init__(self, api: Api, statements: StatementRunner, sessions: Mapping[int, "ClientSession"]) -> None:
         super().__init__(SessionVariables(GlobalVariables(VARIABLES)))
@@ -162,6 +167,7 @@ class ClientSession(Session):  # type: ignore[misc]
             self.connection.stream.check_connected()
 
     async def _look_up(self, statement: str, access: ReadAccess) -> pa.Table | None:
+        """Return the rows of a statement if it is a lookup by key, and otherwise None."""
         rows = await self._statements.look_up(
             statement,
             self._list_options(access),
@@ -289,6 +295,7 @@ class ClientSession(Session):  # type: ignore[misc]
         )
 
     def _set(self, statement: Any) -> None:
+        """Execute a SET statement. If a value is invalid, all variables keep their values."""
         before = dict(self.variables.list())
         try:
             for item in statement.expressions:

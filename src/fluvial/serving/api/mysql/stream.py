@@ -1,6 +1,6 @@
-"""The packets of one connection, in the interface of mysql-mimic's stream.
+"""Reads and writes the packets of one MySQL connection, in place of mysql-mimic's own stream class.
 
-That one reads ahead, and so can lose the beginning of a TLS handshake. It also accepts packets of any size.
+That class reads ahead, and so can lose the beginning of a TLS handshake. It also accepts packets of any size.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ _HUNG_UP = getattr(select, "POLLRDHUP", select.POLLHUP)
 
 
 class PacketStream:
-    """Reads and writes packets. A client that does not take a write for ``timeout_seconds`` is disconnected."""
+    """Reads and writes packets. A client that does not read sent data within ``timeout_seconds`` is disconnected."""
 
     def __init__(self, connection: socket.socket, timeout_seconds: float) -> None:
         self._socket = connection

@@ -2,6 +2,9 @@
 
 ``SELECT WEEKDAY(t) FROM fluvial.a ORDER BY n LIMIT 5, 5`` becomes
 ``SELECT MYSQL_WEEKDAY(t) AS "WEEKDAY(t)" FROM a ORDER BY n NULLS FIRST, 1 LIMIT 5 OFFSET 5``.
+
+The sqlglot tree is rewritten from its leaves up. Functions that differ in DuckDB become calls of the macros in `functions`. Nodes
+that the parser has marked as `NATIVE` are in DuckDB's own syntax, and stay unchanged.
 """
 
 import re
@@ -46,7 +49,7 @@ _COMPUTED_SPECIFIERS: dict[str, tuple[str, list[int]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Translation:
-    """A statement in DuckDB's dialect, the DDL of the macros that it calls, and the time limit of its hint, or 0."""
+    """A statement in DuckDB's dialect, the DDL of the macros that it calls, and its MAX_EXECUTION_TIME hint, or 0."""
 
     statement: str
     macros: str = ""
@@ -54,7 +57,7 @@ class Translation:
 
 
 def to_duckdb(tree: Any) -> Translation:
-    """Translate a syntax tree of `fluvial.serving.api.mysql.dialect.parse`, which is changed.
+    """Translate a syntax tree from `fluvial.serving.api.mysql.dialect.parse`. The tree is modified in place.
 
     Raises:
         SqlglotError: it has no equivalent.
@@ -106,7 +109,10 @@ def _name_columns(tree: Any, written: list[str | None]) -> None:
 
 
 def _break_ties(tree: Any) -> None:
-    """Order a page also by its columns. DuckDB orders equal rows differently for each LIMIT, so pages would overlap."""
+    """Append the result columns to the ORDER BY of a query with LIMIT or OFFSET.
+
+    DuckDB orders equal rows differently for each LIMIT, so pages would otherwise overlap.
+    """
     order = tree.args.get("order")
     if (
         not order
@@ -123,6 +129,7 @@ def _break_ties(tree: Any) -> None:
 
 
 def _translate_clause(node: Any) -> Any:
+    """Return the translation of a table name or clause: the node itself, a replacement, or None to remove it."""
     match node:
         case exp.Table() | exp.Column() if (database := node.text("db").lower()) in (DATABASE, *INFO_SCHEMA):
             node.set("db", None)
@@ -141,6 +148,7 @@ def _translate_clause(node: Any) -> Any:
 
 
 def _translate_value(node: Any) -> Any:
+    """Return the translation of an expression whose children are already translated."""
     if node.meta.get(NATIVE):
         return node
     match node:
@@ -310,7 +318,7 @@ def _concatenate(texts: list[Any]) -> Any:
 
 
 def _having_as_where(select: Any) -> Any:
-    """MySQL allows HAVING without groups, as a condition on the result."""
+    """Turn HAVING into WHERE in a query without groups, where MySQL allows it as a condition on the result."""
     select = select.copy()
     selected = {column.alias.lower(): column.this for column in select.expressions if column.alias}
 

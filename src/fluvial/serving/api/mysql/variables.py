@@ -1,6 +1,6 @@
-"""The system variables of a connection.
+"""The system variables of a MySQL connection, with their types and defaults.
 
-Drivers read and set several when they connect. An unknown one is null, at which some of them crash.
+Drivers read and set several variables when they connect. An unknown variable is null, which makes some drivers crash.
 """
 
 from collections.abc import Callable
