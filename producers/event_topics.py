@@ -1,4 +1,9 @@
-"""Event topics: the event of each topic, and its fields as targets of an import."""
+"""Describes the topic that a producer writes to: its Avro schema, its fields, its record key and its identity.
+
+An event topic is the Kafka topic of a SQL table, or a topic whose events have an Avro schema of their own. Imports, the gateway
+and the copier convert their input to its `EventField` list. In parameters and options, ``event`` is the full name of an Avro
+schema, such as fluvial.iot.SensorReading.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -23,24 +28,30 @@ from fluvial.producers.files.source_files import ImportFileError
 from fluvial.stream_apps.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.stream_apps.plan.graph import Catalog
 
-# "typed" are the SQL types that none of the others has: decimals, dates, times of day, UUID, BLOB, JSON, enums,
-# intervals and nested ones.
+# How the values of a field are converted. "texts" and "numbers" are lists. "typed" covers the remaining SQL types: decimals,
+# dates, times of day, UUID, BLOB, JSON, enums, intervals and nested types.
 Kind = Literal["text", "number", "integer", "time", "texts", "numbers", "typed", "unsupported"]
 
 _RANGES = {"int": (-(1 << 31), (1 << 31) - 1), "long": (-(1 << 63), (1 << 63) - 1), "boolean": (0, 1)}
-# The shipped views group by these.
+# The shipped views group by these fields.
 _BUILT_IN_LABELS = {"fluvial.iot.SensorReading": ("site",), "fluvial.social.SocialPost": ("network",)}
 _PER_SECOND = {"timestamp-millis": 1_000, "timestamp-micros": 1_000_000}
 
 
 @dataclass(frozen=True, slots=True)
 class EventField:
-    """One field of an event.
+    """One field of an event, with all that is needed to convert values for it.
 
-    ``per_second`` is the resolution of a time (1,000: epoch ms). ``low`` and ``high`` bound an integer, ``symbols`` are
-    the symbols of an enum. ``default`` is the Avro default (None if it is null, or if there is none).
-    If it ``ignores_unknown_members``, its structs may have undeclared members, which are dropped.
-    ``sql_default`` is the ``DEFAULT`` of a SQL column, as JSON has it. It replaces an absent value, but not null.
+    Attributes:
+        default: the Avro default; None if it is null, or if there is none.
+        per_second: the resolution of a time, such as 1,000 for epoch milliseconds.
+        low: the least value of an integer.
+        high: the greatest value of an integer.
+        symbols: the symbols of an Avro enum.
+        sql_type: the type of a table's column; None if the event has an Avro schema of its own.
+        ignores_unknown_members: whether the field's structs may have undeclared members, which are dropped.
+        sql_default: the ``DEFAULT`` of a SQL column, as a JSON value. It replaces an absent value, but not null.
+        old_names: the names that the column had before it was renamed.
     """
 
     name: str
@@ -77,7 +88,8 @@ class EventField:
 def event_fields(schema: Mapping[str, Any]) -> tuple[EventField, ...]:
     """Return the fields of an Avro record schema (parsed JSON), in its order.
 
-    The time of a SQL table is one field in microseconds here; `TableRules.split_time` makes two of it.
+    The schema of a SQL table stores the event time in two fields. The result has one field in microseconds instead, whose
+    values `TableRules.split_time` splits before they are encoded.
     """
     fields = tuple(_field(f) for f in schema["fields"] if f["name"] != MICROS or SQL_TABLE not in schema)
     if ignores_unknown_fields(schema):
@@ -155,9 +167,15 @@ class EventIdentity:
 
 @dataclass(frozen=True, slots=True)
 class EventTopic:
-    """An event topic: its schema, record key and time field, and whether it is declared.
+    """An event topic with its Avro schema, and the roles of its fields.
 
-    ``labels`` are the fields by which events are grouped or identified. By the ``identity``, its table drops repetitions.
+    Attributes:
+        key: the field that is the record key.
+        event_time: the field with the event time.
+        not_empty: the fields whose text must not be empty.
+        declared: whether a declaration has this topic. If not, the user has named its schema with ``--event``.
+        labels: the fields by which events are grouped or identified.
+        identity: the fields by which the topic's table drops repeated events.
     """
 
     topic: str
@@ -182,9 +200,9 @@ class EventTopic:
 
 
 def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str | None = None) -> EventTopic:
-    """Return a topic's event: the declared one, or else the given one.
+    """Describe a topic by its declared schema or, if it is not declared, by the schema that ``event`` names.
 
-    By default, record key and time field are those of the declared topic, or of another one with the same event.
+    By default, record key and time field are those of the declared topic, or of another one with the same schema.
 
     Raises:
         ImportFileError: the topic's event or record key is unknown.

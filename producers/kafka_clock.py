@@ -67,10 +67,13 @@ async def broker_clock(publisher: Publisher, topic: str) -> TopicClock:
 
 
 def event_clock(kafka: KafkaSettings, partitions: Mapping[str, int]) -> Callable[[], int]:
-    """Return a clock in epoch ms; ``partitions`` has the partition count of each topic. Blocking."""
+    """Return a clock in epoch ms that is not behind the newest record of some topics, if the broker confirms its time.
+
+    ``partitions`` has the partition count of each topic. Blocking.
+    """
     newest_ms = read_newest_timestamp(kafka, partitions)
     if newest_ms > kafka.clients.now_ms() + PROBE_AHEAD_MS:
-        # Its producer may have set that timestamp. A thread, because the calling one may have an event loop.
+        # A producer may have set that timestamp, so ask the broker. Use a new thread, as this one may run an event loop.
         with suppress(PublishError, TransportError), ThreadPoolExecutor(1) as pool:
             newest_ms = pool.submit(asyncio.run, _probe_time(kafka, min(partitions))).result()
     behind_ms = newest_ms - kafka.clients.now_ms()

@@ -1,8 +1,11 @@
-"""Simulations: an endless stream of events, the order in which they arrive, and their publication at a given speed.
+"""Generates simulated events, decides the order in which they arrive, and publishes them at a given speed.
+
+`plan_simulation` turns the user's options into an endless `EventStream`, which yields numbered blocks of `BLOCK_EVENTS` events as
+columns. `arrivals` delays and duplicates events as a network would, and `ArrivalPublisher` sends them to Kafka.
 
 Sensors follow a daily wave with noise and some spikes; each reports all of its metrics at once, with a counter. Posts
 have authors with sessions, networks, languages, and hashtags by Zipf's law that trend in bursts. Every random number is
-a function of the seed and its place, not of the numbers drawn before.
+a function of the seed and of its position in the stream, not of the numbers drawn before.
 """
 
 import asyncio
@@ -60,7 +63,7 @@ _TOPICS = (
 
 U64 = NDArray[np.uint64]
 
-# One stream per purpose, so that an additional draw in one of them does not change the others.
+# One stream of random numbers per purpose, so that an additional draw in one of them does not change the others.
 SENSOR_TRAITS, SENSOR_BLOCKS, POST_BLOCKS, ARRIVAL_BLOCKS, HASHTAG_TABLE, TEXT_TABLE = range(6)
 BLOCK_EVENTS = 16_384
 
@@ -152,6 +155,7 @@ class SimulatedSensors:
 
 
 def _table(names: U8) -> Spans:
+    """Return the rows of a byte matrix as strings."""
     n, width = names.shape
     return Spans(names.reshape(-1), np.arange(n) * width, np.full(n, width, np.int64))
 
@@ -404,7 +408,9 @@ StreamFactory = Callable[[int, int, int, float | None], EventStream]
 
 
 def plan_simulation(request: SimulationRequest, now_ms: int, make: StreamFactory | None = None) -> SimulationPlan:
-    """Determine the start time, the rate of events, and the speed. Sensors and posts need nothing to ``make`` their stream.
+    """Determine the start time, the rate of events, and the speed.
+
+    ``make`` creates the stream of events. It is only needed for tables, because the streams of sensors and posts are built in.
 
     Raises:
         SimulationError: there is neither a rate nor an end, or a number is out of range.
@@ -525,6 +531,7 @@ def first_rows(a: Arrivals, start: int, stop: int) -> Arrivals:
 
 
 def _slices(second: F64, speed: float | None) -> list[tuple[int, int]]:
+    """Return the start and stop of each range of rows that is due within the same `SLICE_SECONDS`."""
     if speed is None or not len(second):
         return [(0, len(second))] if len(second) else []
     slot = np.floor(second / speed / SLICE_SECONDS)
@@ -574,6 +581,7 @@ def _blocks_per_chunk(stream: EventStream, delay_seconds: float) -> int:
 def _arriving(
     stream: EventStream, seed: int, number: int, disorder_seconds: float, duplicates: float
 ) -> Sequence[Arrivals]:
+    """Return the events of one block with their arrival times, and then the duplicates among them."""
     second = (number * BLOCK_EVENTS + np.arange(BLOCK_EVENTS)) / stream.per_second
     columns = stream.block(number)
     if not disorder_seconds and not duplicates:

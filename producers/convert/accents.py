@@ -1,6 +1,8 @@
 """The two spellings of accents: macOS and some exports write "é" as "e" and a combining accent, which looks the same.
 
 Tables store texts as they are sent, because workers also take the bytes of other producers unchanged.
+
+So producers use these functions to compose the accents (Unicode's NFC) of an import, or to search for both spellings of an id.
 """
 
 from unicodedata import is_normalized, normalize
@@ -37,7 +39,7 @@ def compose_cells(cells: pa.Array) -> pa.Array:
 
 
 def _compose_bytes(text: bytes | None) -> bytes | None:
-    """Bytes that are not UTF-8 stay, so that their row is rejected for them."""
+    """Compose the accents of a text. Bytes that are not UTF-8 are kept, so that the conversion later rejects their row."""
     return text if text is None or text.isascii() else compose(_decode(text)).encode(errors="surrogateescape")
 
 

@@ -1,4 +1,4 @@
-"""The hashtags of posts, in the same form from files, feeds and the gateway.
+"""Normalises the hashtags of social posts, so that files, feeds and the gateway store them in the same form.
 
 A hashtag has no number sign, no outer spaces and composed accents. Mentions are no hashtags. Networks ignore the letter case,
 so a post has each hashtag once, in its first spelling.

@@ -1,4 +1,7 @@
-"""JSON as devices write it. Numbers keep their digits, and may be NaN or infinite in any spelling of C, JavaScript or Python."""
+"""Parses JSON as devices write it, which is more lenient than the standard.
+
+Numbers may be NaN or infinite in any spelling of C, JavaScript or Python. A number keeps its text if a double would lose digits.
+"""
 
 import json
 import re
@@ -8,14 +11,14 @@ from fluvial.producers.convert.written_values import UnparsedEvent, parse_float
 
 _NOT_FINITE = r"[-+]?(?:nan|inf(?:inity)?)\b"
 _STARTS_NOT_FINITE = re.compile(_NOT_FINITE, re.IGNORECASE)
-# A text need not end, or the search would start again at each of its escaped quotes.
+# The closing quote is optional. Otherwise the search in an unterminated string would start again at each escaped quote.
 _TEXT_OR_NOT_FINITE = re.compile(rf'"(?>[^"\\]++|\\.)*+"?|({_NOT_FINITE})', re.IGNORECASE | re.DOTALL)
-# `json.loads` would create one for each call, which takes longer than parsing a small object.
+# `json.loads` would create a decoder for each call, which takes longer than parsing a small object.
 _DECODER = json.JSONDecoder(parse_float=parse_float)
 
 
 def decode_json(text: str, decoder: json.JSONDecoder = _DECODER) -> Any:
-    """Return the value of a text.
+    """Return the value of a JSON text. If it has NaN or infinity in a spelling that Python rejects, respell these and retry.
 
     Raises:
         ValueError, RecursionError: it is not JSON.

@@ -1,4 +1,7 @@
-"""Lists that a table has stored as text: ``['a', 'b']`` from Python, ``["a", "b"]`` from JSON, ``{a,b}`` from PostgreSQL."""
+"""Parses lists that a file has as the text of one cell.
+
+Python writes ``['a', 'b']``, JSON ``["a", "b"]`` and PostgreSQL ``{a,b}``. A column of tags may also have just ``a, b``.
+"""
 
 import ast
 import csv

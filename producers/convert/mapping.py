@@ -1,6 +1,10 @@
-"""Payload mappings: JSON of any structure → sensor readings, or the rows of a table. Pure, except for reading their files.
+"""Payload mappings, which turn a device's JSON of any structure into sensor readings or the rows of a table.
 
-A mapping names the object with the measures, and where the other fields are: in the payload or in the MQTT topic.
+The gateway applies them to MQTT messages and HTTP bodies, and the copier uses them to find measures in external records. A
+mapping names the object with the measures (the measured numbers), and says where the other fields are: in the payload, or in a
+level of the MQTT topic, which is a part between slashes. A reading is an event with one measure, named by its ``metric``.
+
+Mappings are read from TOML files, and the presets are those that fluvial ships. Apart from that, the module is pure.
 """
 
 import re
@@ -113,7 +117,8 @@ class PayloadMapping(BaseModel):
     ) -> list[Any]:
         """Return the events of a message, `UnparsedEvent` for invalid ones. They lack a time if the message has none.
 
-        ``warn`` gets `warning_without_time`.
+        ``rows`` fits the events to the target table. ``drop`` gets the names of fields that are not stored, and ``warn`` gets
+        `warning_without_time`.
         """
         if self.skip is not None and self.skip.search(message.topic):
             return []
@@ -162,7 +167,7 @@ class PayloadMapping(BaseModel):
             return payload.decode(errors="replace")
 
     def _is_kept(self, rows: RowBuilder, steps: tuple[str, ...]) -> bool:
-        """Return whether the lists at and below a path keep their positions."""
+        """Return whether `split_samples` must leave a path unchanged: a field or column reads it, or it is ignored."""
         name = ".".join(steps)
         path = f"{self.values}.{name}" if self.values else name
         is_used = any(used == path or re.match(rf"{re.escape(path)}\.\d", used) for used in self._used)
@@ -171,6 +176,7 @@ class PayloadMapping(BaseModel):
     def _build_stored(
         self, sample: StoredSample, message: DeviceMessage, build: Callable[[Any, Any], list[Any]]
     ) -> list[Any]:
+        """Return the events of a sample that the device has buffered, which must have a time of its own."""
         try:
             time = None if sample.time is None else self._read_time(str(sample.time), message)
         except PayloadError as e:
@@ -182,6 +188,7 @@ class PayloadMapping(BaseModel):
     def _build_readings(
         self, message: DeviceMessage, content: Any, rows: RowBuilder, drop: ReportDropped, time: Any, measures: Any
     ) -> list[Any]:
+        """Return one reading for each measure."""
         shared = self._find_shared_fields(message, content, time)
         values = list(self._list_measures(measures, drop))
         metrics = metric_names([path or self.default_metric for path, _ in values], shared.get(METRIC))
@@ -194,6 +201,7 @@ class PayloadMapping(BaseModel):
     def _build_row(
         self, message: DeviceMessage, content: Any, rows: RowBuilder, drop: ReportDropped, time: Any, measures: Any
     ) -> list[Any]:
+        """Return one row with a column for each value, or an empty list if there is nothing to store."""
         shared = self._find_shared_fields(message, content, time)
         context = {name: value for name, value in shared.items() if name in CONTEXT}
         labels = {name: value for name, value in shared.items() if name not in CONTEXT and name not in self.fields}
@@ -243,14 +251,14 @@ class PayloadMapping(BaseModel):
     def _text(
         self, text: str, levels: Mapping[str, str], content: Any, write: Callable[[Any], str] = _as_written
     ) -> str | None:
-        """Return a text with its names replaced, or None if one of them is missing."""
+        """Return a text with each ``{name}`` replaced by its value, or None if a value is missing."""
         found = {p: levels[p] if p in levels else _at(content, p) for p in _PATH.findall(text)}
         if any(v is _MISSING or v is None or isinstance(v, dict | list) for v in found.values()):
             return None
         return _PATH.sub(lambda m: write(found[m[1]]), text)
 
     def _read_time(self, text: str | None, message: DeviceMessage) -> Any:
-        """Return a time as `EventValidator` accepts it, or None for the time of receipt."""
+        """Return a time in a form that the gateway's validation accepts, or None if the time of receipt applies."""
         if not text or text == "{}":
             return None
         if EPOCH_NUMBER.fullmatch(text):

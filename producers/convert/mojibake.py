@@ -1,4 +1,7 @@
-"""Texts that were encoded twice: a program read UTF-8 as Latin-1 or cp1252, and saved "München" as "MÃ¼nchen"."""
+"""Detects and repairs mojibake in imported files: texts that were encoded twice.
+
+A program has read UTF-8 as Latin-1 or cp1252, and so saved "München" as "MÃ¼nchen".
+"""
 
 import re
 from itertools import islice
@@ -34,7 +37,7 @@ MAX_SUSPECTS = 100
 
 def repair_text(text: str) -> str:
     """Return the original of a text that was encoded twice or more often, with composed accents (Unicode's NFC)."""
-    # Word by word, since an edited text can have correct ones, too.
+    # Word by word, since an edited text can have correct words, too.
     return text if text.isascii() else normalize("NFC", " ".join(map(_repair_word, text.split(" "))))
 
 

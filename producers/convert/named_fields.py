@@ -1,7 +1,11 @@
-"""Makes a row of a table from what a device has reported for one time.
+"""Makes the events of a table from the named values that a device has reported for one time.
 
 Line protocol, SenML, Sparkplug B and payload mappings have no fixed columns. A table with the columns ``metric`` and ``value``
-takes one reading for each of their fields. Any other table takes one row, whose columns are matched with the fields by name.
+takes one reading (an event with one measured number) for each field. Any other table takes one row, whose columns are matched
+with the fields by name.
+
+A report has values (what was measured), labels (such as the tags of line protocol), and context (the standard fields of
+`CONTEXT`, such as sensor and time).
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -25,18 +29,18 @@ _CACHED_NAMES = 4_096
 # A union that is written in a call of `isinstance` is built anew for each value.
 _NUMBERS, _CONTAINERS = (int, float, Decimal), (dict, list)
 
-# Is told the names of fields that are not stored.
+# A callback that gets the names of fields that are not stored.
 ReportDropped = Callable[[Iterable[str]], None]
 
 
 class DeviceEvent(dict[str, Any]):
-    """An event about which the gateway knows more than its values. It tells the table; see `record_notes`.
+    """An event with facts that only the gateway knows. `gateway.record_notes` passes them on to the table in record headers.
 
     Attributes:
-        is_part: whether its sender says nothing about the columns that it lacks.
-        origin: the texts and numbers by which its format identifies it, such as series and time; empty if there are none.
+        is_part: whether the event is only a part of a row: its sender says nothing about the columns that it lacks.
+        origin: the texts and numbers by which the device's format identifies the event, such as series and time; may be empty.
         supplied: the columns that the gateway has filled. A retry gets other values there.
-        has_receipt_time: whether the time in its ``origin`` is counted from the receipt.
+        has_receipt_time: whether the time in ``origin`` is counted from the receipt, and so differs in a retry.
     """
 
     # Without an `__init__`, creating one costs hardly more than a plain dict.
@@ -72,9 +76,10 @@ class RowBuilder:
     """Builds the events of a topic with these fields. Thread-safe.
 
     Attributes:
-        takes_readings: see the function.
+        takes_readings: whether the table has a row for each measure, in the columns ``metric`` and ``value``.
+        find_column: returns the column for the name of a device's field, or None.
         time_column: the column for the time that a format states, if there is one.
-        has_event_time: whether that is the event time, and no plain value such as the version of a changing table.
+        has_event_time: whether ``time_column`` is the event time, and no plain value such as the version of a changing table.
     """
 
     def __init__(
@@ -118,7 +123,7 @@ class RowBuilder:
         """Return one row, or None if the table ignores all of the ``values``.
 
         ``context`` has names of `CONTEXT`. ``labels`` and ``values`` without a column stay in the row, for the table's option
-        ``unknown_fields`` to decide. By default, the context and the labels describe the ``series``.
+        ``unknown_fields`` to decide. ``series`` identifies the sender's time series; by default, the context and the labels do.
         """
         try:
             own_values = self._flatten(values)
@@ -149,7 +154,11 @@ class RowBuilder:
         return all(first[name] == second[name] for name in first.keys() & second.keys() & self._fields.keys())
 
     def fit_readings(self, readings: Sequence[Any], drop: ReportDropped) -> list[tuple[int, Any]]:
-        """Return the events for some readings, each with the position of its first one. Invalid ones stay."""
+        """Return the events for some readings, each with the position of its first reading.
+
+        For a table without ``metric`` and ``value``, the readings of one sensor and time become one row. An `UnparsedEvent` is
+        passed on.
+        """
         if self.takes_readings:
             return [(position, self._fit_reading(one, drop)) for position, one in enumerate(readings)]
         events: list[tuple[int, Any]] = []
@@ -172,7 +181,9 @@ class RowBuilder:
         event = DeviceEvent(reading)
         if not reading.keys() <= self._fields.keys():
             self._add_context(event, {name: event.pop(name) for name in CONTEXT.intersection(reading)}, drop)
-        if not isinstance(time, ReceiptMs) and self.read_identity(event):  # which recognises its retries
+        if not isinstance(time, ReceiptMs) and self.read_identity(
+            event
+        ):  # the table recognises retries by the identity
             return event.mark_as_part((), None)
         return event.mark_as_part(tuple([item for item in reading.items() if item[0] != VALUE]), time)
 
@@ -198,7 +209,7 @@ class RowBuilder:
         return flat_values
 
     def _find_column(self, name: str) -> str | None:
-        """As in a file, ``Power (kW)`` goes to power_kw, and ``a.b`` to a_b."""
+        """Return the column for a field's name, or None. As in an import, ``Power (kW)`` goes to power_kw, and ``a.b`` to a_b."""
         if name in self._fields:
             return name
         if name in self._new_names:
@@ -211,7 +222,7 @@ class RowBuilder:
 
 
 def _group_by_sensor_and_time(readings: Sequence[Any]) -> list[tuple[int, Any, dict[str, Any]]]:
-    """Return the first position, the shared fields and the values of each group. A repeated metric begins a new one."""
+    """Return the first position, the shared fields and the values of each group. A repeated metric begins a new group."""
     groups: list[tuple[int, Any, dict[str, Any]]] = []
     open_groups: dict[tuple[tuple[str, Any], ...], dict[str, Any]] = {}
     for position, reading in enumerate(readings):

@@ -1,4 +1,4 @@
-"""Events as objects → the columns of their topic, for the gateway, the feeds and the library."""
+"""Converts events that are Python dicts into the columns of their topic, for the gateway, the feeds and the library."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -26,7 +26,7 @@ class ObjectReader:
         self._describe_unknown = describe_unknown_table_fields if is_table else describe_unknown_fields
 
     def read(self, objects: Sequence[Any]) -> tuple[dict[str, Column], InvalidRows]:
-        """Return a row for each object, and the invalid ones. Whether a row is valid does not depend on the others."""
+        """Return columns with a row for each object, and which rows are invalid. A row's validity never depends on other rows."""
         invalid = InvalidRows(len(objects))
         events = [
             event
@@ -42,6 +42,7 @@ class ObjectReader:
         return columns, invalid
 
     def _read_unusual(self, event: Any, row: int, invalid: InvalidRows) -> Mapping[str, Any]:
+        """Return an event's fields under their present names. Mark its row if it is no object, or has unknown fields."""
         if not isinstance(event, Mapping):
             invalid.mark_row(row, event.reason if isinstance(event, UnparsedEvent) else "not a JSON object")
             return {}

@@ -1,4 +1,4 @@
-"""Reads the lists in the payloads of devices whose items have times or names of their own.
+"""Rewrites the lists in a device's payload whose items have times or names of their own, before the payload is mapped.
 
 A position in such a list means nothing. Readings that a device has stored during an outage belong to their own times, and
 ``[{"id": "t1", "value": 3}]`` says the same as ``{"t1": 3}``.
@@ -14,7 +14,7 @@ from fluvial.producers.convert.time_parser import EARLIEST_EPOCH, LATEST_EPOCH
 
 TIME_NAMES = ("timestamp", "time", "ts", "datetime", "date", "at", "measured_at", "event_time", "epoch", "t")
 ID_NAMES = ("id", "name")
-# Names of lists that say nothing about their values, which therefore continue the series of the current ones.
+# Names of lists that say nothing about their values, which therefore get the same metric names as the current values.
 CONTAINER_NAMES = frozenset(
     {"history", "readings", "measurements", "samples", "records", "data", "values", "log", "datalog", "buffer"}
 )
@@ -25,14 +25,17 @@ _REMOVED = object()
 
 @dataclass(frozen=True, slots=True)
 class StoredSample:
-    """The time that an item states, or None, and its values in the structure of the payload."""
+    """A list item that a device has buffered: the time that it states, or None, and its values, nested as in the payload."""
 
     time: Any
     values: Any
 
 
 def split_samples(measures: Any, is_kept: Callable[[tuple[str, ...]], bool]) -> tuple[Any, list[StoredSample]]:
-    """Return the current measures of a payload, and the stored ones. What ``is_kept`` at a path stays as it is."""
+    """Return the measures of a payload without its lists of timed items, and these items as samples.
+
+    A list of items with ids becomes an object. The value at a path stays unchanged if ``is_kept`` returns true for that path.
+    """
     samples: list[StoredSample] = []
 
     def visit(value: Any, path: tuple[str, ...]) -> Any:
@@ -53,7 +56,7 @@ def split_samples(measures: Any, is_kept: Callable[[tuple[str, ...]], bool]) -> 
 
 
 def _find_time_name(items: list[dict[str, Any]]) -> str | None:
-    """One plausible time suffices: a clock may have been set in the middle of the list."""
+    """Return the key under which items have their time, or None. One plausible time suffices: a clock may have been set late."""
     names = {name.lower(): name for item in items for name in item}
     candidates = (names[name] for name in TIME_NAMES if name in names)
     return next((name for name in candidates if any(_is_time(item.get(name)) for item in items)), None)

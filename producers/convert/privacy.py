@@ -1,6 +1,7 @@
-"""Private fields: replaced by keyed pseudonyms or removed before events reach the log.
+"""Replaces private fields by keyed pseudonyms, or removes them, before events reach Kafka.
 
-Gateways, feeds and imports apply the same rules.
+Gateways, feeds, imports and copiers apply the same rules, which come from the settings `gateway.pseudonyms` and
+`gateway.dropped_fields`. The module also reads and creates the file of pseudonym keys, and finds the stored forms of an id.
 """
 
 import hashlib
@@ -72,9 +73,9 @@ class PrivacyRules:
     """The rules for the private fields of one topic.
 
     ``pseudonyms`` are text fields that are replaced. ``dropped`` fields are removed; they have a default or may be
-    null. ``post_ids`` that contain an author are replaced with ``id_key``. This is always the first key: a post must
+    null. ``post_ids`` that contain an author are replaced with ``id_key``. That is the key file's first key: a post must
     keep its id when keys are rotated, otherwise its duplicates and its deletion are not recognised.
-    With a ``refusal``, there is no key, and `apply` raises a `PseudonymKeyError` with that text.
+    ``refusal`` says why this process has no usable key. If it is set, `apply` raises a `PseudonymKeyError` with that text.
     """
 
     key: PseudonymKey | None
@@ -242,6 +243,7 @@ def _without_authors(column: Column, key: PseudonymKey) -> Column:
 
 
 def _cleared(column: Column, field: EventField) -> Column:
+    """Return a column of the same length that has only the field's default, nulls or empty lists."""
     n = len(column)
     none = np.zeros(n, np.bool_)
     if isinstance(column, Spans):
@@ -259,7 +261,7 @@ def _cleared(column: Column, field: EventField) -> Column:
 def check_private_fields(gateway: GatewaySettings, catalog: Catalog, undeclared: str = "") -> None:
     """Check the topics of private fields: with a misspelt name, personal data would be stored in clear.
 
-    ``undeclared`` is another valid topic, which is not declared.
+    ``undeclared`` names one more topic that is valid although no declaration has it.
 
     Raises:
         SettingsError: a name is not an event topic.

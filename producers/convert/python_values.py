@@ -1,7 +1,7 @@
-"""Values of JSON and Python as the cells that a file could have, so that both are converted by the same rules.
+"""Turns Python values, such as parsed JSON, into an Arrow array like the cells of a file, so that the same rules convert both.
 
-A list whose values all have the type of their field becomes an array of that type. Any other becomes texts, so the meaning of a
-value never depends on its neighbours.
+If all values have the type of their field, the array has that type. Otherwise each value becomes a text, so its meaning never
+depends on its neighbours.
 """
 
 from collections.abc import Callable, Sequence
@@ -43,7 +43,10 @@ _DESCRIPTIONS: dict[Kind, str] = {
 
 
 def as_cells(values: list[Any], field: EventField, invalid: InvalidRows, where: str) -> pa.Array:
-    """Return values for a field that is not "typed". None is null. Those that have no text, such as objects, are marked."""
+    """Return the values for a field as an array, with null for None. The field's kind must not be "typed".
+
+    Values that cannot be written as text, such as objects, are marked in ``invalid``. ``where`` names the field in the reason.
+    """
     if field.kind == "unsupported":
         return pa.nulls(len(values))
     if (array := _as_plain_array(values, field.kind)) is not None:
@@ -61,6 +64,7 @@ def as_cells(values: list[Any], field: EventField, invalid: InvalidRows, where: 
 
 
 def _as_plain_array(values: list[Any], kind: Kind) -> pa.Array | None:
+    """Return the values as an array of their own type, or None if they must be written as texts."""
     types = set(map(type, values)) - {type(None)}
     if kind in _PLAIN_ITEMS:
         if not types <= {list}:
@@ -78,7 +82,7 @@ def _as_plain_array(values: list[Any], kind: Kind) -> pa.Array | None:
 
 
 def _write_items(value: Any, kind: Kind) -> list[bytes | None] | None:
-    """As in a file, a single value is a list of one."""
+    """Return the texts of a list's items. As in a file, a single value is a list of one."""
     if value is None:
         return None
     items = value if isinstance(value, list | tuple | np.ndarray) else [value]

@@ -1,4 +1,8 @@
-"""Arrow arrays and Python values → the columns of SQL tables. Values that do not fit are marked row by row."""
+"""Converts Arrow arrays and Python values to the columns of SQL tables, and applies their ``DEFAULT`` and ``CHECK``.
+
+A value that does not fit raises no error. Its row is marked with a reason in an `InvalidRows`, the parameter ``invalid``. A cell
+is an input value before conversion, and ``nulls`` are the texts that mean null, such as NA or -999.
+"""
 
 import json
 import re
@@ -59,9 +63,9 @@ def convert_field(
     invalid: InvalidRows,
     name: str,
 ) -> Column:
-    """Return an array or a list of Python values as the column of any field; see `convert_column`.
+    """Return an array or a list of Python values as the column of any field. ``name`` is the column's name in the input.
 
-    All ways into a topic end here, so that a value means the same in each.
+    All producers convert their values here, so that a value means the same however it arrives.
     """
     where = field.name if name == field.name else f"{field.name} (column {name})"
     if field.sql_type is None:
@@ -84,7 +88,7 @@ def fill_default(column: Column, field: EventField, is_absent: Mask) -> Column:
 
 
 def mark_violations(table: TableRules, columns: Mapping[str, Column], invalid: InvalidRows) -> None:
-    """Mark the rows that fail a ``CHECK``. Like others, the reason begins with a column."""
+    """Mark the rows that fail a ``CHECK``. Like other reasons, this one begins with a column's name."""
     if table.checks:
         from fluvial.base.formats.avro.table_checks import find_violations  # loads DuckDB
 
@@ -94,13 +98,13 @@ def mark_violations(table: TableRules, columns: Mapping[str, Column], invalid: I
 
 
 def select_nulls(nulls: Sequence[str], field: EventField, table: TableRules | None) -> Sequence[str]:
-    """Return the texts for null that apply to a field. None can be meant for a text that must have a value."""
+    """Return the texts for null that apply to a field. A ``NOT NULL`` text column has none: they are ordinary values there."""
     return () if table is not None and field.kind == "text" and field.name in table.not_null else nulls
 
 
 @dataclass(frozen=True, slots=True)
 class _Conversion:
-    """Converts the cells of one column, or the members of its values."""
+    """Converts the cells of one column, or the members of its nested values. ``where`` names the column in reasons."""
 
     sql_type: SqlType
     rules: TimeRules
@@ -124,6 +128,7 @@ class _Conversion:
         return self._finish(convert_column(array, field, rules, self.nulls, self.invalid, self.where))
 
     def _convert_typed(self, cells: pa.Array | list[Any]) -> Column:
+        """Convert decimals, dates, UUIDs and similar types: the usual spellings in bulk, and the others one by one."""
         usual = None if self._changes_usual_values else convert_usual_values(cells, self.sql_type)
         if usual is None:
             return self._store_scalars(cells)
@@ -179,7 +184,7 @@ class _Conversion:
 
     def _as_array(self, cells: pa.Array | list[Any], field: EventField) -> pa.Array:
         if not isinstance(cells, list):
-            # Others would be rounded to doubles on their way to an integer.
+            # Decimals and uint64 become texts, or they would be rounded to doubles on their way to an integer.
             if not pa.types.is_decimal(cells.type) and cells.type != pa.uint64():
                 return cells
             cells = [None if number is None else f"{Decimal(number):f}" for number in cells.to_pylist()]
@@ -222,6 +227,7 @@ class _Conversion:
         return results
 
     def _store_nested(self, values: Sequence[Any]) -> list[Any]:
+        """Return lists, structs or maps whose members are converted. Each member is converted as one column for all rows."""
         containers = self._apply(_copy_container, values)
         if self.sql_type.carrier == "record":
             self._drop_unknown_members(containers)
@@ -252,7 +258,7 @@ class _Conversion:
                 self.invalid.mark_row(row, reason, kind=f"{UNKNOWN_FIELD} in {self.where}")
 
     def _convert_numbers(self, cells: pa.Array) -> Doubles:
-        """Unlike the numbers of an event with its own Avro schema, these may be NaN or infinite."""
+        """Convert a FLOAT or DOUBLE column. Unlike the numbers of an event with its own schema, it may be NaN or infinite."""
         cells = decoded_array(cells)
         is_special = np.zeros(len(cells), np.bool_)
         if pa.types.is_floating(cells.type):

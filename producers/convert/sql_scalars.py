@@ -1,4 +1,8 @@
-"""Single values of JSON or Python as the stored values of the SQL types that other events lack. Nothing is rounded."""
+"""Converts single Python values to the form in which Avro stores decimals, dates, UUIDs and similar SQL types.
+
+Nothing is rounded: a value that does not fit exactly raises an error. The module also writes values as text or JSON with all
+their digits. A `WrittenNumber` is a float that remembers its text in the input.
+"""
 
 import base64
 import json
@@ -41,7 +45,7 @@ def store_scalar(value: Any, sql_type: SqlType) -> Any:
     """Return the stored value of a decimal, date, time of day, UUID, BLOB, JSON, enum or interval.
 
     Raises:
-        ValueError, TypeError, ArithmeticError, RecursionError: it is none.
+        ValueError, TypeError, ArithmeticError, RecursionError: the value does not fit the type.
     """
     if sql_type.is_decimal:
         return _store_decimal(value, sql_type.scale)
@@ -77,7 +81,7 @@ def as_text(value: Any) -> str:
     """Return a single value as JSON writes it, without quotes.
 
     Raises:
-        TypeError, ValueError: it has parts, or is bytes that are not UTF-8.
+        TypeError, ValueError: the value is an object or a list, or bytes that are not UTF-8.
     """
     if isinstance(value, str):
         return value
@@ -99,7 +103,7 @@ def parse_decimal(value: Any) -> Decimal:
     """Return a number in any spelling that a double may have.
 
     Raises:
-        ValueError, TypeError, ArithmeticError: it is none.
+        ValueError, TypeError, ArithmeticError: the value is not a number.
     """
     text = as_text(value).replace("−", "-")
     if "_" in text:  # Python would read the code 12_34 as a number

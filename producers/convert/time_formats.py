@@ -1,6 +1,8 @@
-"""Times in other forms than ISO 8601 → microseconds since the epoch: day or month first, with month names, by a pattern.
+"""Parses times in other forms than ISO 8601 to microseconds since the epoch.
 
-A form is a regular expression with one named group per part, so whole columns are parsed at once.
+A time format is `AUTO` (all unambiguous forms), `DAY_FIRST`, `MONTH_FIRST`, `SPREADSHEET` (day numbers), or a pattern of
+strptime. Formats of texts become regular expressions, so that Arrow parses whole columns at once. Their groups are named like the
+directives of strptime, plus ``n`` for a zone's name and ``q`` for an East Asian word for AM or PM.
 """
 
 import re
@@ -201,6 +203,7 @@ def _patterns(name: str) -> tuple[str, ...]:
 
 
 def _from_strptime(text: str) -> str:
+    """Return the regular expression for a pattern of strptime."""
     known = f"use {DAY_FIRST}, {MONTH_FIRST}, {SPREADSHEET}, or a pattern such as %d.%m.%Y %H:%M"
     parts = re.findall(r"%-?(.)|([^%]+)|(%)", text)
     used: list[str] = []
@@ -228,6 +231,7 @@ def _from_strptime(text: str) -> str:
 
 
 def _parse(texts: pa.Array, pattern: str) -> ParsedTimes:
+    """Parse texts with one regular expression. Texts that do not match, or are no valid date, are not ``found``."""
     parts = pc.extract_regex(texts, pattern=pattern)
     groups = {parts.type.field(i).name for i in range(parts.type.num_fields)}
     n = len(texts)

@@ -1,6 +1,8 @@
-"""Columns of times → instants since the epoch, rounded down to the field's resolution, with local times in UTC.
+"""Converts columns of times to instants since the epoch, rounded down to the field's resolution.
 
-`time_parser` parses ISO 8601 times and epoch numbers, `time_formats` the others.
+Local times are converted to UTC with the zone of the `TimeRules`. `time_parser` parses ISO 8601 times and epoch numbers, and
+`time_formats` all other forms. A time that is invalid or ambiguous raises no error: its row is marked in ``invalid``, with a
+reason that begins with ``where``, the name of the field. ``per_second`` is the resolution, such as 1,000 for milliseconds.
 """
 
 import re
@@ -63,7 +65,10 @@ class TimeRules:
 
     "auto" detects the unit of each number from its size, and rejects numbers that are not plausible epochs.
     ``time_format`` is None for ISO 8601 and epoch numbers, or a format of `time_formats`: `AUTO` also accepts other
-    unambiguous times. ``series`` returns the series of each row, if their order shows when a clock was set back.
+    unambiguous times.
+
+    ``series`` returns a number for each row's time series, such as its sensor. With it, the order of the rows
+    tells the two meanings of a local time apart in the hour that repeats when clocks are set back.
     """
 
     zone: tzinfo | None = None
@@ -189,6 +194,7 @@ def _offset_of_name(name: str, quarter: int, zone: tzinfo | None) -> int | None:
 
 
 def _formatted(texts: Spans, name: str, per_second: int, rules: TimeRules, invalid: InvalidRows, where: str) -> Longs:
+    """Return the instants of texts that must all have the time format ``name``."""
     column = spans_to_arrow(texts, pa.large_string())
     given = mask_of(pc.not_equal(pc.utf8_trim_whitespace(column), "").fill_null(False))
     parsed = _apply_zone_names(
@@ -200,7 +206,7 @@ def _formatted(texts: Spans, name: str, per_second: int, rules: TimeRules, inval
 
 
 def times_from_arrow(array: pa.Array, per_second: int, rules: TimeRules, invalid: InvalidRows, where: str) -> Longs:
-    """Return Arrow timestamps, dates, integers or floats as instants; see `times_from_text`.
+    """Return Arrow timestamps, dates, integers or floats as instants in 1/``per_second`` s.
 
     Raises:
         pa.ArrowInvalid, pa.ArrowNotImplementedError: the array is of another type.

@@ -1,4 +1,4 @@
-"""Units of measures: after each number, or in or below the name of a column.
+"""Recognises units of measurement in imported files: after each number, or in or below the name of a column.
 
 Names also have other texts in brackets ("Temp (in)", "Soil (10 cm)", "Phase (A)"), so only known units are accepted there.
 """
@@ -16,11 +16,12 @@ _WITH_UNIT = re.compile(r"[-+−]?[\d.,]*\d\s*([^\W\d_][^\d\s]{0,9}|[%‰°℃�
 # Dashboards shorten 1020 to "1.02 K". Other numbers of such a column have another magnitude.
 _MAGNITUDES = {"", "k", "K", "M", "Mil", "G", "B", "Bil", "T", "Tri"}
 
-# These are clear without brackets, and in other letter cases.
+# These units are recognised without brackets. Those of the first line also count in all lower or all upper case.
 _CLEAR = (
     "kWh MWh hPa mbar ppm ppb rpm psi mph lux kvar kVA kHz MHz dBm mmHg",
     "kW MW Wh VA Pa kPa mm cm km mV mA kV Hz kg dB kOhm MOhm Lux degC degF percent",
 )
+# These units may have a prefix such as m or k.
 _PREFIXED = "g m s A V W J K L l bar mol Ω Ohm ohm"
 _OTHERS = (
     "h % ‰ %RH ° °C °F deg degrees dm cl hl dS mS µS uS nT µT mT kN Nm Bq lm lx klx Wp kWp GW GWh MJ GJ MPa MΩ varh kvarh dBA",

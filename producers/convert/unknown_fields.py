@@ -1,4 +1,4 @@
-"""Why an event with undeclared fields is rejected, in the same words for every way in."""
+"""Words the reason why an event with undeclared fields is rejected, so that all producers give the same one."""
 
 from collections.abc import Collection
 from heapq import nsmallest
@@ -11,7 +11,7 @@ TABLE_ADVICE = "declare it, or give the table the option unknown_fields = 'ignor
 
 
 def describe_unknown_fields(names: Collection[Any], parent: str = "") -> str:
-    """Return a reason with a few short names, in valid UTF-8 unlike some JSON. ``parent`` is the path of their struct."""
+    """Return a reason that lists a few of the names, shortened and as valid UTF-8. ``parent`` is the path of their struct."""
     prefix = f"{parent}." if parent else ""
     first_names = [str(name)[:MAX_NAME_LENGTH] for name in nsmallest(MAX_SHOWN_NAMES, names, key=str)]
     paths = ", ".join(prefix + name.encode(errors="replace").decode() for name in first_names)

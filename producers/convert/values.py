@@ -1,8 +1,12 @@
-"""Arrow arrays from files → codec columns of a field. Cells that cannot be converted are marked row by row.
+"""Converts Arrow arrays of input cells to the columns that the Avro encoder takes: texts, numbers, times and lists.
 
-Texts keep all digits of a number; objects and lists are no texts. Codes for missing values, such as −999 and NaN, are
-null, however a file writes them. Texts that are numbers in quotes are distinguished from ids, versions and words. Numbers with a
-decimal comma or with separators between thousands become plain texts such as "1234.5" first.
+A cell that cannot be converted raises no error. Its row is marked in ``invalid``, with a reason that begins with ``where``, the
+name of the field. ``nulls`` are the texts that mean null. Those that are numbers, such as −999 and NaN, are called codes, and
+match however a file writes them.
+
+A number in a text field keeps all its digits, while objects and lists are rejected there. Numbers with a decimal comma or with
+separators between thousands first become plain texts such as "1234.5". The last functions examine samples, to tell measures
+(columns of measured numbers) from ids, versions and words.
 """
 
 import json
@@ -98,7 +102,7 @@ def with_plain_minus(texts: pa.Array) -> pa.Array:
     return pc.replace_substring_regex(texts, r"^\x{2212}", "-") if (bytes_of(texts) >= 128).any() else texts
 
 
-# Also those of MySQL and PostgreSQL, German spreadsheets and Home Assistant.
+# The texts that mean null by default, including those of MySQL and PostgreSQL, German spreadsheets and Home Assistant.
 DEFAULT_NULLS = (
     "", "NA", "N/A", "n/a", "#N/A", "null", "NULL", "None", "-", "--", "---", "\\N", "#NV", "k.A.", "k. A.",
     "unavailable", "unknown",
@@ -119,6 +123,7 @@ NOT_A_NUMBER = "?"
 NAN = "NaN"
 NAN_HINT = "if NaN stands for a missing value, use --null NaN"
 
+# The type of an array whose values have different JSON types. Each cell is the JSON text of its value.
 MIXED = pa.json_(pa.large_string())
 # Floating-point types represent every integer up to these limits exactly.
 _EXACT = {pa.float16(): 1 << 11, pa.float32(): 1 << 24, pa.float64(): 1 << 53}
@@ -558,7 +563,7 @@ def hold_numbers(texts: Iterable[str], nulls: Sequence[str]) -> bool:
 
 
 def is_measure(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSeparator | None) -> bool:
-    """Whether the texts of a column are measures with a decimal separator; see `hold_numbers`."""
+    """Whether most texts of a column are numbers with this decimal separator, and none has leading zeros, as ids do."""
     if decimal is None and has_thousands_with_points(texts) is not None:
         return False
     return hold_numbers(plain_number_texts(texts, nulls, decimal), nulls)

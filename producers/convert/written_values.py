@@ -1,4 +1,7 @@
-"""Values of parsed events that remember what they were made from, for fields that need it exactly."""
+"""Subclasses of float, int and str by which parsers tell the conversion how a value was written, or what it means.
+
+For example, a text field needs the spelling 1.10 of a number, and a time field needs the unit of an integer.
+"""
 
 import re
 from dataclasses import dataclass
@@ -8,7 +11,8 @@ import numpy as np
 
 # A decimal number of so many digits survives the conversion to a double and back.
 EXACT_DIGITS = 15
-# What a reader needs of numbers. Many files have a spelling such as 19.90 in each record, and keeping it takes time.
+# What a reader must preserve of numbers: all their digits, or also their spelling, such as the last zero of 19.90. Many files
+# have such a spelling in each record, and keeping it takes time.
 Exactness = Literal["digits", "spelling"]
 # Some epoch numbers are also ISO 8601 times without separators, such as 1801011200123.0. As in an import, they are numbers.
 EPOCH_NUMBER = re.compile(r"[-+]?[0-9]{1,19}(?:\.[0-9]*)?")
@@ -24,7 +28,7 @@ class WrittenNumber(float):
 
 
 class WrittenBytes(str):
-    """Bytes as their text, or in hexadecimal if they are not UTF-8."""
+    """Bytes as a text: decoded if they are UTF-8, and otherwise in hexadecimal. ``data`` has the original bytes."""
 
     __slots__ = ("data",)
     data: bytes
@@ -49,13 +53,13 @@ class EpochMs(int):
 
 
 class ReceiptMs(EpochMs):
-    """The same for a time that is counted from the receipt of its event, and so differs in a retry."""
+    """A time in epoch milliseconds that is counted from the receipt of its event, and so differs in a retry."""
 
     __slots__ = ()
 
 
 class EpochUs(int):
-    """Like `EpochMs`, in microseconds."""
+    """A time in epoch microseconds by definition of its format."""
 
     __slots__ = ()
 

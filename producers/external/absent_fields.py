@@ -1,6 +1,10 @@
-"""Finds records that may have a declared field under another name. Pure.
+"""Finds the records of an external topic that lack a declared field, and may have it under another name. Pure.
 
-JSON may leave out a null, so an absent field is only suspicious next to one that the table does not read.
+JSON may leave out a null, so an absent field is only suspicious next to a field that the table does not read. The copier uses the
+results to flag such rows, and to detect renamed and vanished fields.
+
+A document is the part of a record that becomes one event. A path such as ``a.b`` says where it has a field, and an alias is
+another path that the user has declared for that field. Parameters called ``chosen`` are indexes of documents.
 """
 
 import re
@@ -55,7 +59,7 @@ class AbsentFields:
         return ~find_matches(_read_texts(documents, chosen), rf'^(?:[^"]|"(?:{name})"|{_TEXT_VALUE})*$')
 
     def find(self, documents: Documents, is_checked: Mask) -> Mask:
-        """Return which of some documents of plain JSON are suspicious."""
+        """Return which of the checked documents, all plain JSON, lack a declared field and have an unknown one beside it."""
         records = documents.records
         candidates = self._list_candidates(documents, is_checked)
         is_suspicious = np.zeros_like(is_checked)
@@ -67,7 +71,7 @@ class AbsentFields:
         return is_suspicious
 
     def sample(self, documents: Documents, chosen: I64) -> BatchFields | None:
-        """Describe some documents of any format, if there are any."""
+        """Return the absent and the unread fields of the first and the last chosen document; None if none is chosen."""
         if not len(chosen):
             return None
         ends = chosen[[0, -1]]

@@ -1,4 +1,8 @@
-"""Applies the options ``aliases`` and ``defaults`` to records from before or after a change of their schema."""
+"""Applies the options ``aliases`` and ``defaults`` of an external topic to its decoded records.
+
+Records from before or after a change of their schema may lack a declared path, such as ``a.b``. The value then comes from an
+alias, which is another path, or else from the default.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -27,7 +31,10 @@ def has_path(document: dict[str, Any], path: str) -> bool:
 
 
 def fill_absent(document: dict[str, Any], source: External, types: Mapping[str, LogicalType]) -> dict[str, Any]:
-    """Return a record that has a value for each absent path with an alias or a default. ``types`` apply to aliases."""
+    """Return a record with a value for each absent path that has an alias or a default.
+
+    ``types`` are the declared logical types by path, with which the values of aliases are decoded.
+    """
     for path in source.aliases:
         alias = next((name for name in (path, *list_aliases(source, path)) if has_path(document, name)), path)
         if alias != path:

@@ -1,4 +1,8 @@
-"""Avro values in Confluent's framing, with writer schemas of any structure."""
+"""Decodes the Avro records of an external topic to dicts, whatever the structure of their writer's schema.
+
+Values have Confluent's framing: a 0 byte and a schema id precede the datum. fastavro trusts its input, so the structure of each
+datum is checked before fastavro reads it.
+"""
 
 import io
 from collections.abc import Collection
@@ -18,7 +22,7 @@ from fluvial.producers.external.avro_structure import InterpretedCheck
 from fluvial.producers.external.avro_values import mark_conversions, register_readers
 from fluvial.producers.external.cells import DECODE
 
-# The check of its data, and the schema for fastavro.
+# For one writer schema: the check of a datum's structure, and the parsed schema for fastavro.
 _Writer = tuple[StructureCheck | InterpretedCheck, Any]
 
 
@@ -39,7 +43,7 @@ class AvroFormat:
         register_readers()
 
     def expect_names(self, names: Collection[str]) -> None:
-        """See `AliasingFormat`."""
+        """From now on, return a renamed field under its Avro alias if only that old name is among ``names``."""
         self._schemas = WriterSchemas(self._source, names)
         self._writers = {}
 

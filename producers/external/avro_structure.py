@@ -10,7 +10,7 @@ import fastavro
 from fluvial.base.formats.columnar.records import Spans
 from fluvial.errors import SchemaError
 
-# Of records, arrays, maps and unions in one another.
+# How deeply records, arrays, maps and unions may be nested.
 MAX_NESTING = 300
 # Nulls and empty records take no bytes, so the size of a datum alone does not limit the work.
 MAX_VALUES_PER_BYTE = 1_000
@@ -18,7 +18,7 @@ _WIDTHS = {"null": 0, "boolean": 1, "float": 4, "double": 8}
 
 
 class InterpretedCheck:
-    """Finds the data of one writer schema that fastavro must not get.
+    """Finds the damaged or excessively large data of one writer schema, by walking through each datum in Python.
 
     Raises:
         SchemaError: the schema is invalid.
@@ -32,7 +32,7 @@ class InterpretedCheck:
             raise SchemaError(f"invalid Avro schema: {type(e).__name__}: {e}", hint="correct the schema") from None
 
     def find_errors(self, data: Spans) -> dict[int, tuple[str, str]]:
-        """Return the type and message of each error, by row. The data have no frames."""
+        """Return the type and message of each error, by row. The data must not begin with Confluent's schema id."""
         errors = {}
         for row, datum in enumerate(data.tolist()):
             try:

@@ -1,4 +1,8 @@
-"""What the values of an Avro schema mean. No conversion here fails, because most fields of a record may never be read."""
+"""Makes fastavro convert the logical types of an external topic's schema, such as times, decimals and UUIDs.
+
+`mark_conversions` rewrites a schema so that each such type has a private logical type, whose reader `register_readers` installs.
+No conversion raises an error for an invalid value, because most fields of a record may never be read.
+"""
 
 import io
 from collections.abc import Callable
@@ -18,7 +22,7 @@ from fluvial.producers.external.logical_types import (
     widen_float,
 )
 
-# fastavro's readers are global. Under a name of its own, this one leaves other users of fastavro alone.
+# fastavro's readers are global. A logical type with a private name does not affect other users of fastavro.
 _OWN_TYPE = "fluvial"
 _CARRIERS = ("int", "long", "float", "bytes", "fixed", "string", "enum", "record")
 _TIME_UNITS_NS = {"int-time-millis": 1_000_000, "long-time-micros": 1_000}

@@ -1,4 +1,9 @@
-"""The limit of dead letters for one copier. A bad range pauses all partitions of its source, because they are merged by time."""
+"""Pauses a copier when too many records of its source, an external topic, become dead letters.
+
+Such a stretch of a partition is a bad range. It pauses all partitions of the source, because the copier merges them by time. The
+pause lasts until the records convert, or until an operator passes the range, which accepts its records as dead letters. Bad
+ranges are stored in the commit metadata of the copiers' consumer group, so a pause survives a restart.
+"""
 
 import asyncio
 import logging
@@ -38,7 +43,7 @@ class SourceLimit:
         self._waiting_since = settings.clients.clock()
 
     async def begin(self, offsets: Mapping[int, int]) -> None:
-        """Count from some offsets on. A pause continues, also that of an earlier copier."""
+        """Start counting at these offsets, by partition. A pause continues, even if an earlier copier has begun it."""
         worker = self._settings.worker
         bad_ranges = self._list_bad_ranges() if self._limits else await asyncio.to_thread(self._read_committed)
         limits = {}
@@ -51,15 +56,18 @@ class SourceLimit:
         self._limits = limits
 
     def forget(self) -> None:
-        """Drop what it knows, because another copier may take over or has done so."""
+        """Drop all counts and bad ranges, because another copier may take over or has done so."""
         self._limits = {}
         self._waiting_since = self._settings.clients.clock()
 
     async def note(self, batch: CheckedRecords, check: Callable[[FetchedBatch], CheckedRecords]) -> None:
-        """Count the next batch of a partition. ``check`` converts later ones, in a thread.
+        """Count the next batch of a partition.
+
+        If the batch alone does not show whether it begins a bad range, later batches are read. ``check`` converts them, in a
+        thread.
 
         Raises:
-            BadRangeError: the copy must not advance beyond it.
+            BadRangeError: the copy must not advance beyond this batch.
         """
         partition = batch.records.partition
         limit = self._limits[partition]
@@ -77,7 +85,7 @@ class SourceLimit:
         return self._list_bad_ranges().get(partition)
 
     async def wait_for_retry(self, error: BadRangeError) -> None:
-        """Return when a range is passed, or may have become valid."""
+        """Wait until an operator has passed the bad range, or until it is time to convert its records again."""
         if error.bad_range != self._logged_range:
             self._logged_range = error.bad_range
             log.error("%s", error)
@@ -96,7 +104,7 @@ class SourceLimit:
                 raise BadRangeError(bad_range)
 
     def describe_pause(self) -> MetricFamily:
-        """Return the metric. Any thread may call this."""
+        """Return the metric of the paused partitions. Any thread may call this."""
         return describe_pauses(self._group, self._list_bad_ranges().values())
 
     def _list_bad_ranges(self) -> dict[int, BadRange]:

@@ -1,4 +1,8 @@
-"""The values at some paths of records, as texts. Every format is reduced to these, so one conversion serves all."""
+"""`Cells`, the common form to which the copier reduces all formats of external topics, so that one conversion serves all.
+
+A document is a decoded record, or the part of one that becomes one event. A cell is the value that a document has at a declared
+path, such as ``a.b``, written as text. The module also defines the interface of the formats' decoders.
+"""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -37,7 +41,7 @@ class AliasingFormat(Protocol):
     """A `RecordFormat` whose schemas can list the old names of a field."""
 
     def expect_names(self, names: Collection[str]) -> None:
-        """From now on, return a field under its old name if only that is among these."""
+        """From now on, return a renamed field under its old name if only the old name is among ``names``."""
 
 
 class CompositeValue(dict[str, Any]):
@@ -50,9 +54,14 @@ class CompositeValue(dict[str, Any]):
 
 @dataclass(frozen=True, slots=True)
 class Cells:
-    """The values at p paths in n documents. Each has a ``shape``, and is ``count`` of the ``items`` from ``first`` on: [p, n].
+    """The values at p paths in n documents. Methods take a path as its index.
 
-    ``times`` are the values of the items that are typed times, by path and item.
+    Attributes:
+        shape: [p, n], whether a value is `MISSING`, a `SCALAR`, a `LIST`, a `NESTED_LIST` or an `OBJECT`.
+        first: [p, n], the index of a value's first text in ``items``.
+        count: [p, n], the number of its texts.
+        items: the texts of all scalars and list items.
+        times: the original values of the items that are a `TypedTime`, by the indexes of path and item.
     """
 
     shape: U8

@@ -1,6 +1,11 @@
-"""From the records of an external topic to encoded events and dead letters.
+"""Converts batches of an external topic's records to encoded events and dead letters, for the copier.
 
-A record's result depends only on that record, and on the encodings that were decided for the columns.
+`Converter.convert` decodes each record to documents, one for each event. It selects them by the option ``where``, converts their
+fields, applies the privacy rules, leaves out erased ids, and encodes the rest as Avro. For a changing table, the events are
+changes of rows. A change that is stored but may be wrong gets a doubt, which names the reason in a hidden column.
+
+A record's result depends only on that record and on the encodings. These are decisions that earlier records have settled, such as
+the unit of a column's times. The copier stores them with its position.
 """
 
 from collections.abc import Mapping, Sequence
@@ -64,7 +69,7 @@ class EpochUnits:
     """
 
     def __init__(self, source: External, mapping: FieldMapping, encodings: dict[str, str]) -> None:
-        """The unit of each column is kept in ``encodings``."""
+        """The unit of each column is kept in ``encodings``, the decisions that the copier stores."""
         self._encodings = encodings
         is_detected = source.time_unit == "auto" and source.time_format in (None, AUTO)
         paths = [source.fields.get(field.name, field.name) for field in mapping.fields if field.kind == "time"]
@@ -109,7 +114,7 @@ class EncodedEvents:
         return EncodedEvents(self.offset[rows], self.time[rows], self.keys[rows], self.values[rows])
 
     def spread_over(self, partitions: int) -> "EncodedEvents":
-        """Return the records for a topic with so many partitions, each of which gets every truncation."""
+        """Return the events for a topic with so many partitions. A truncation, which empties the table, is repeated for each."""
         rows, keys = spread_truncations(self.keys, partitions)
         if keys is self.keys:
             return self
@@ -118,10 +123,14 @@ class EncodedEvents:
 
 @dataclass(frozen=True, slots=True)
 class Conversion:
-    """What became of some records. Each has events, or an error and a dead letter, or is skipped.
+    """The result for a batch of records. Each record has events, or an error and a dead letter, or is skipped.
 
-    ``filled`` are the fields that are not null in some event; ``taken_as_utc`` are those with wall-clock times of no zone.
-    ``mixed_units`` are the paths with epoch numbers in another unit than their column. Changes have no ``fields``.
+    Attributes:
+        letters: the dead letter for each of the ``errors``.
+        filled: the fields that are not null in some event.
+        taken_as_utc: the fields with wall-clock times for which no zone is declared.
+        mixed_units: the paths with epoch numbers in another unit than their column has.
+        fields: samples by which vanished fields are noticed; None for a changing table.
     """
 
     records: int
@@ -178,7 +187,7 @@ class Converter:
 
     @property
     def encodings(self) -> dict[str, str]:
-        """The encodings that it has decided so far; see `ColumnDecoder`."""
+        """The decisions that records have settled so far, such as the unit of a column's times."""
         return dict(self._reader.columns.encodings)
 
     def adopt_encodings(self, encodings: Mapping[str, str]) -> None:
@@ -190,7 +199,7 @@ class Converter:
         return Converter(self.topic, self.schema, self._format, self._schema_id, self._privacy, erased=erased)
 
     def convert(self, records: RecordColumns) -> Conversion:
-        """Convert records. If one of a record's events is invalid, it has none.
+        """Convert records of one partition. If one of a record's events is invalid, the record yields no events.
 
         Raises:
             RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
@@ -253,7 +262,7 @@ class Converter:
     def _add_doubts(
         self, documents: Documents, columns: Mapping[str, Column], is_chosen: Mask, other_units: Mapping[str, Mask]
     ) -> Column:
-        """Return the column `DOUBT`, with those doubts that apply to scanned records too."""
+        """Return the column `DOUBT` with further doubts: a time in another unit, or a JSON field that may have been renamed."""
         doubts = columns[DOUBT]
         is_checked = is_chosen & is_null(doubts) & self._find_rows(columns)
         for has_other_unit in other_units.values():
@@ -308,7 +317,7 @@ def _with_text(texts: Column, is_replaced: Mask, text: str) -> Column:
 
 
 def _filled_fields(columns: Mapping[str, Column]) -> frozenset[str]:
-    """Nobody declares the fields of an origin, so their nulls are no sign of a wrong path."""
+    """Return the fields that have a value in some row. Hidden fields always count, since their nulls show no wrong path."""
     hidden = ORIGIN_TYPES | CHANGE_TYPES
     return frozenset(name for name, column in columns.items() if name in hidden or not is_null(column).all())
 

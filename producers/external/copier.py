@@ -1,7 +1,12 @@
-"""Copy one external topic into its event topic, exactly once.
+"""The copier, which copies one external topic (the source) into a topic of fluvial (the copy), exactly once.
 
-Each transaction has events, dead letters and the position after their records. After any failure the copier forgets what it
-has in memory, fences its predecessor, and continues from the last committed position.
+Each Kafka transaction has a portion of events and dead letters, and the position: the source's offsets after their records. After
+any failure, the copier forgets what it has in memory, fences the previous producer with its transactional id, and continues from
+the last committed position.
+
+Several copiers may run for one topic. They elect the active one, and the others stand by. A copier is suspended while `fluvial
+apply` replaces its copy, or has deployed another declaration. It pauses at a bad range, which is a stretch with too many invalid
+records.
 """
 
 import asyncio
@@ -82,7 +87,7 @@ class _Session:
 
 
 class _Converted(NamedTuple):
-    """A batch of the source, what has become of it, and the same for the limit of dead letters."""
+    """A batch of the source, its conversion, and its records and errors in the form that the limit of dead letters takes."""
 
     batch: FetchedBatch
     conversion: Conversion
@@ -93,6 +98,7 @@ class Copier:
     """Copies one topic while it is the active one of that topic's copiers.
 
     Attributes:
+        counts: the numbers of events, dead letters and skipped records, for metrics.
         progress: how far the copy has come, or None while the copier stands by, reconnects or is paused.
         limit: pauses the copy at a bad range.
     """
@@ -100,7 +106,7 @@ class Copier:
     def __init__(
         self, settings: Settings, converter: Converter, letter_writer: DatumWriter, accepted: AcceptedGaps
     ) -> None:
-        """``accepted`` are the gaps in the source that may be skipped."""
+        """``letter_writer`` encodes dead letters. ``accepted`` are the gaps in the source that an operator allows it to skip."""
         self.topic, self.source = converter.topic.name, converter.source.topic
         self.counts = CopyCounts(converter, settings.clients.now_ms)
         self.progress: CopyProgress | None = None
@@ -121,10 +127,10 @@ class Copier:
         self._suspension: str | None = None
 
     def check_topics(self) -> dict[str, TopicShape]:
-        """Return the shapes of the topics that it uses. Blocking.
+        """Return the id and the partition count of each topic that the copier uses. Blocking.
 
         Raises:
-            ProvisioningError: one does not exist.
+            ProvisioningError: a topic does not exist.
             TransportError: Kafka does not answer, or denies access.
         """
         own = (self.topic, self._letter_topic, position_topic(self.topic))
@@ -172,6 +178,7 @@ class Copier:
         return stored
 
     async def _take_part(self) -> NoReturn:
+        """Take part in the election, and copy whenever this copier is the active one."""
         async with Election(self._kafka, self._id, self.source, self.limit.find_bad_range) as election:
             while True:
                 self._failure = None
@@ -182,7 +189,7 @@ class Copier:
     async def catch_up(self, report: Callable[[int], None]) -> None:
         """Run until this copier or another one has copied the current records.
 
-        ``report`` gets the number that remain.
+        ``report`` gets the number of offsets that remain.
 
         Raises:
             FluvialError: it cannot continue without an operator, as at a bad range.
@@ -208,6 +215,7 @@ class Copier:
             await asyncio.sleep(COMMIT_SECONDS if self.progress else 1.0)
 
     async def _keep_copying(self, election: Election) -> NoReturn:
+        """Copy, and start again from the stored position after a pause or a transient failure."""
         while True:
             try:
                 await self._copy_until_change(election)
@@ -231,7 +239,7 @@ class Copier:
     async def _copy_until_change(self, election: Election) -> None:
         """Copy until a topic gets more partitions or is recreated."""
         shapes = await asyncio.to_thread(self.check_topics)
-        await self._read_own_position()  # before it fences `fluvial apply`
+        await self._read_own_position()  # a suspended copier must stop here, before its producer fences `fluvial apply`
         erasures = await asyncio.to_thread(read_erased_ids, self._kafka, self._converter.topic)
         self._converter = self._converter.without_erased(ErasedIdFilter(erasures, shapes[self.source].id))
         async with (
@@ -348,6 +356,7 @@ class Copier:
             await asyncio.sleep(ENDS_SECONDS)
 
     async def _watch(self, shapes: Mapping[str, TopicShape]) -> None:
+        """Return when a topic has been recreated or has more partitions. Raise `CopySuspendedError` on a suspension."""
         while True:
             await asyncio.sleep(WATCH_SECONDS)
             if await asyncio.to_thread(self.check_topics) != shapes:

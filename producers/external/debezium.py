@@ -1,4 +1,12 @@
-"""Reads Debezium's change events as documents of a changing table, each with its row and its position in the log."""
+"""Reads Debezium's change events for a changing table.
+
+Each change event becomes documents: dicts with the values of one row by path, and with hidden fields such as the position in the
+database's log. A document with `TOMBSTONE` deletes its row, so an update of the primary key yields a deletion and a new row. A
+document with `IS_TRUNCATION` stands for a TRUNCATE, or for the end of a snapshot.
+
+An image is the row ``before`` or ``after`` a change. The operations are c (create), r (read by a snapshot), u (update), d
+(delete) and t (truncate).
+"""
 
 import zlib
 from typing import Any
@@ -94,10 +102,12 @@ class ChangeReader:
         return {path: value for path, value in key.items() if not path.startswith(f"{SOURCE}.")}
 
     def _complete(self, image: Document) -> Document:
+        """Return an image with its declared logical types decoded, and with aliases and defaults applied."""
         types = self._mapping.logical_types
         return fill_absent(decode_paths(image, types), self._source, types)
 
     def _sum_further_fields(self, record_key: Any) -> int | None:
+        """Return a checksum of the record key's fields that are not in the table's primary key; None if there are none."""
         if not isinstance(record_key, dict):
             return None
         values = [cell_text(record_key[name]) for name in sorted(record_key.keys() - self._key_names)]

@@ -1,4 +1,7 @@
-"""Records that may be JSON, Avro or Protobuf. Each one's first bytes, and the registry, tell which."""
+"""Decodes the records of a Debezium topic, which may be JSON, Avro or Protobuf.
+
+A record's first bytes or its header have a schema id, and the registry knows the format of that schema.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -25,7 +28,7 @@ class DetectedFormat:
         self._open_format = cache(open_format)
 
     def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
-        """See `RecordFormat.decode`."""
+        """Return a dict for each record, and the errors. Records that are null or have an error give None."""
         headers = header_values(records, SCHEMA_ID_HEADER)
         header_ids = [None] * len(records) if headers is None else headers.tolist()
         names = list(map(self._detect, records.value.tolist(), header_ids, strict=False))

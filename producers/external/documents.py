@@ -1,4 +1,11 @@
-"""Decodes the records of an external topic, and makes a document for each event that they have."""
+"""Decodes the records of an external topic to documents, for the copier.
+
+A document is a dict with the values of one future event. A record has several if the declaration splits a list into its items
+(``explode``) or an object into its measures (``values``), or if a change implies a deletion. The result also has the cells: the
+texts at the declared paths. For plain JSON, a compiled scanner finds these without building any dicts.
+
+The module also rejects database rows in which a declared column was renamed.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -99,6 +106,7 @@ class DocumentReader:
         return self._debezium is not None or (envelope is not None and envelope.is_flattened)
 
     def _can_scan(self) -> bool:
+        """Return whether the declaration allows the JSON scanner: each record is one event, and no option needs its dict."""
         source = self.source
         table = self.mapping.table
         is_one_event = source.explode is None and source.values is None
@@ -108,6 +116,7 @@ class DocumentReader:
         return source.format == "json" and is_one_event and not needs_documents and not has_versioned_deletes
 
     def _needs_parser(self, records: RecordColumns) -> bool:
+        """Return whether a batch may have logical types, envelopes or placeholders, which the scanner cannot read."""
         if self.mapping.logical_types or (self._upserts and may_be_special(records.value.buffer.tobytes())):
             return True
         return isinstance(self._format, JsonFormat) and self._format.may_have_logical_types(records, self.mapping.paths)
@@ -155,8 +164,8 @@ def find_renames(
     """Return an error for each document in which a declared column has a new name. ``rows`` are the rows of their records.
 
     A renamed column keeps its place, unlike one that was added or dropped. So each row is compared with the first row of its
-    partition, which the copier stores among the encodings. The result depends only on the partition's log, so an audit or a
-    redrive repeats it.
+    partition, whose names are kept in ``encodings``, the decisions that the copier stores with its position. The result depends
+    only on the partition's log, so an audit or a redrive repeats it.
     """
     entry = f"$columns {records.partition}"
     errors = []

@@ -1,4 +1,6 @@
-"""How a database's columns are written where no schema says it: the unit of a time, and the form of a decimal.
+"""Decides and decodes the encodings of a database's columns in Debezium's records: the unit of a time, the form of a decimal.
+
+Records without a schema do not state these. An encoding is named like the logical type that a schema would have.
 
 A single value often has two meanings: 140486400000000000 is 1974 in nanoseconds and 6421 in microseconds, and "1500" is also
 Base64. So the first records that show the encoding of a column decide it for all its values. The copier stores that decision.
@@ -43,8 +45,9 @@ class ColumnDecoder:
     """Decodes the values of changes by the types of their columns. Thread-safe.
 
     Attributes:
-        encodings: the logical type that was decided for a column, by its path and SQL type. Entries that begin with
-            $unit, $columns, $fields and $record_key belong to `EpochUnits`, `find_renames`, `RenamedFields` and `KeyForms`.
+        encodings: the logical type that was decided for a column, by its path and SQL type. Other modules keep their decisions
+            here too, so that the copier stores them: the units of epoch numbers ($unit), the names in a partition's first records
+            ($columns, $fields), and the form of its record keys ($record_key).
     """
 
     def __init__(self, source: External, mapping: FieldMapping) -> None:
@@ -91,7 +94,7 @@ class ColumnDecoder:
         if self._is_null(value):
             return None
         if sql_type.is_decimal:
-            # Flattened rows are declared as plain records, in which digits are a number.
+            # Rows that Debezium has flattened (taken out of their change event) count as plain records: digits are a number.
             return _decode_number(value, sql_type, encoding or (TEXT if self._is_flattened else None))
         if type(value) is int and abs(value) < _INFINITE_MICROS:
             value = self._decode_time(value, sql_type, encoding)
@@ -134,6 +137,7 @@ def _item_type(sql_type: SqlType) -> SqlType:
 
 
 def _show_encoding(value: Any, sql_type: SqlType) -> str | None:
+    """Return the encoding that one value clearly shows, or None."""
     if type(value) is int and sql_type.name in TIMESTAMPS:
         return next((name for name, sizes in _TIMESTAMP_SIZES.items() if abs(value) in sizes), None)
     if type(value) is not str or not sql_type.is_decimal or value == "Infinity":
@@ -173,5 +177,5 @@ def _name_infinity(value: Any) -> str | None:
 
 
 def _clamp(infinity: str, sql_type: SqlType) -> date:
-    """Tables have the years 1 to 9999. Their first and last moment compare with all others as the infinities do."""
+    """Return the first or last moment of the years 1 to 9999, which compare with all other times as the infinities do."""
     return _INFINITIES[infinity].date() if sql_type.name == "DATE" else _INFINITIES[infinity]

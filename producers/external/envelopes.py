@@ -1,4 +1,8 @@
-"""Recognises the records of Maxwell and Canal, and those that Debezium has flattened. Pure."""
+"""Recognises the envelopes of change data capture: the fields around a database's row that describe its change. Pure.
+
+Maxwell and Canal put the row into ``data``, beside its table and operation. A flattened record of Debezium is the row itself,
+with added fields such as ``__op`` and ``__deleted``.
+"""
 
 from dataclasses import dataclass
 from typing import Any
@@ -28,7 +32,7 @@ class Envelope:
     Attributes:
         prefix: what the paths of the row's columns begin with.
         table: the name of the row's table; empty if it is unknown.
-        is_flattened: whether the values have Debezium's encodings.
+        is_flattened: whether it is a flattened record of Debezium, whose times and decimals have Debezium's encodings.
         is_notice: whether it changes no row.
     """
 

@@ -1,7 +1,9 @@
-"""The ids that `fluvial erase` has erased from copies. Their sources still have them, so every later copy leaves them out.
+"""Remembers the ids that `fluvial erase` has erased, so that the copier never brings them back from an external topic.
 
-They are entries of the list of erased records, as salted hashes. An entry names the id's path in the source as well as its
-field, so it outlives changes of the declaration.
+fluvial cannot erase records in the external topic (the source), only in its own topic (the copy). So each erasure is stored as an
+entry in the control topic of erased records, with salted hashes of the ids. `ErasedIdFilter` finds the events with such an id
+whose records are older than the erasure. An entry names the id's path in the source as well as its field, so it outlives changes
+of the declaration.
 """
 
 import re
@@ -33,10 +35,10 @@ class ErasedIds:
         topic: the copy.
         source: the name of its source.
         field: the field with the id.
-        path: where the source has it, as in `External.fields`; empty for a constant.
-        is_integer: whether the field is one, so that the source may have written 7 as 7.0.
+        path: where the source's records have the id, such as ``user.id``; empty for a constant.
+        is_integer: whether the field is an integer, so that the source may have written 7 as 7.0.
         salt: the salt with which the ids are hashed.
-        hashes: of the id and its pseudonyms.
+        hashes: the hashes of the id and its pseudonyms.
         erased_ms: the time of the erasure.
         source_id: the source's topic id at that time; empty if Kafka did not tell.
         end_offsets: the ends of its partitions at that time.

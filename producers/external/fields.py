@@ -1,4 +1,11 @@
-"""Finds each field of an event in an external record, and converts its values to a column."""
+"""Finds each field of an event in the records of an external topic, and converts its values to a column.
+
+The declaration gives a field a constant, a path such as ``a.b``, or a template: a text with paths in braces. A path can also name
+metadata of the record, such as its key or a header. The option ``where`` selects records by the values at some paths.
+
+A document is a decoded record, or the part of one that becomes one event. Its cells are the texts at the paths that are read. A
+typed time is a value that the record's schema declares as a time; a wall-clock time is one without a zone.
+"""
 
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -51,10 +58,13 @@ MAX_EXACT_DOUBLE = 2**53
 
 @dataclass(frozen=True, slots=True)
 class Documents:
-    """n documents, each of which may become an event: the ``cells`` of their paths, and the ``row`` of their ``records``.
+    """The n documents of a batch, each of which may become an event.
 
-    ``decoded`` are the documents themselves, unless a scanner has found the cells. ``are_values_selected``: ``where`` has
-    been applied to their values, and only remains for keys and headers.
+    Attributes:
+        row: for each document, the index of its record in ``records``.
+        cells: the texts at the paths that are read.
+        decoded: the documents as dicts; empty if the JSON scanner has found the cells without decoding.
+        are_values_selected: whether ``where`` has already been applied to the values, and only remains for keys and headers.
     """
 
     records: RecordColumns
@@ -66,7 +76,10 @@ class Documents:
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """``parts`` are texts and paths, as in `template_parts`; without any, the field has its default."""
+    """Where a field gets its values. ``label`` names the field in messages.
+
+    ``parts`` alternate between literal texts and paths, beginning with a text. Without any parts, the field has its default.
+    """
 
     field: EventField
     parts: tuple[str, ...]
@@ -74,21 +87,23 @@ class _Source:
 
     @property
     def only_path(self) -> str | None:
+        """The path, if the field reads exactly one and adds no text; otherwise None."""
         return self.parts[1] if len(self.parts) == 3 and not self.parts[0] + self.parts[2] else None
 
 
 class FieldMapping:
-    """The mapping of one topic.
+    """Maps the documents of one external topic to the fields of its events.
 
     Attributes:
         fields: the fields of the resulting event.
-        table: its rules, if it is a SQL table.
-        is_changing: whether that has a primary key.
-        has_change_fields: whether it has `CHANGE_TYPES`. Existing copies, which an audit converts again, may lack them.
+        table: the keys and constraints of the table; None if the event has an Avro schema of its own.
+        is_changing: whether the table has a primary key.
+        has_change_fields: whether the schema has the hidden fields of changes (`CHANGE_TYPES`). The schema of an existing copy,
+            which an audit converts again, may lack them.
         needs_decoded: whether a field takes values for which cells have no form, such as objects.
-        paths: what it reads from the values of records, in the order of `Cells`.
+        paths: the paths that are read from the values of records, in the order of `Cells`.
         declared_paths: the paths that the declaration names.
-        logical_types: the declared ones, by path.
+        logical_types: the logical types that the declaration names, by path.
 
     Raises:
         PipelineError: the declaration cannot work.
@@ -97,7 +112,7 @@ class FieldMapping:
     def __init__(
         self, topic: Topic, schema: Mapping[str, Any], unread: Collection[str] = (), templates: Collection[str] = ()
     ) -> None:
-        """``unread`` are fields that get their default. ``templates`` are those for `fill_template`."""
+        """``unread`` are fields that get their default. ``templates`` are those that `fill_template` will be asked for."""
         assert topic.source is not None
         self._topic, self._external = topic, topic.source
         self.fields = event_fields(schema)
@@ -177,7 +192,7 @@ class FieldMapping:
         return columns
 
     def list_defaults(self) -> dict[str, str]:
-        """Return the ``DEFAULT`` of columns in the form of the option ``defaults``. A path that several read has none."""
+        """Return the ``DEFAULT`` of columns in the form of the option ``defaults``. A path that several columns read has none."""
         defaults = {}
         for source in self._sources:
             default = source.field.sql_default
@@ -186,7 +201,7 @@ class FieldMapping:
         return defaults
 
     def can_inherit(self, names: Collection[str]) -> bool:
-        """Return whether columns can keep their stored values if one path is unchanged: none reads another path."""
+        """Return whether columns can keep their stored values if a change omits their path: each reads only that one path."""
         sources = (source for source in self._sources if source.field.name in names)
         return self.has_change_fields and all(len(source.parts[1::2]) == 1 for source in sources)
 
@@ -259,12 +274,12 @@ class FieldMapping:
         return documents
 
     def _as_time(self, value: TypedTime) -> bytes:
-        """``nulls`` can name the number that is written, such as 0 for MySQL's zero date."""
+        """Return a typed time as ISO 8601, or as its number if ``nulls`` names that, such as 0 for MySQL's zero date."""
         number = _as_number(value)
         return number if number.decode() in self._external.nulls else cell_text(value)
 
     def _as_time_without_zone(self, value: TypedTime) -> bytes:
-        """A wall-clock time is then the epoch number that it looks like, which is right for a database in UTC."""
+        """Return a typed time if no zone is declared. A wall-clock time is taken as UTC, which is right for a database in UTC."""
         text = self._as_time(value)
         return text + b"Z" if _is_wall_clock(value) and b":" in text else text
 

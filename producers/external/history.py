@@ -1,4 +1,9 @@
-"""Records with which declarations a copy was made. This is stored with the position, so it never lags behind the events."""
+"""Records with which declarations the events of a copy were converted.
+
+A copy is the topic into which the copier converts an external topic, its source. `fluvial apply` reads the history to find out
+whether an edit needs a new copy, and a copier reads it to find out whether its own declaration has been replaced. The history is
+stored with the copier's position, in the same transaction as the events, so it never lags behind them.
+"""
 
 import hashlib
 import json
@@ -11,7 +16,7 @@ from fluvial.base.formats.avro.sql_types import SQL_DEFAULT, SQL_TABLE, SQL_TYPE
 from fluvial.stream_apps.declare.external import External
 from fluvial.stream_apps.declare.topics import Topic
 
-# So many replaced declarations are recognised as outdated.
+# How many replaced declarations a history remembers.
 RETIRED_DIGESTS = 20
 
 
@@ -44,7 +49,7 @@ class CopyDeclaration:
         return Topic(name, self.schema["name"], self.key, self.event_time, source=External(**self.options))
 
     def describe(self) -> dict[str, str]:
-        """Return a text for each part that matters."""
+        """Return a text for each part of the declaration that affects the events, by the name of that part."""
         parts = {f"option {name}": _as_text(value) for name, value in self.options.items()}
         parts |= {"record key": str(self.key), "event time": self.event_time}
         parts["event"] = ".".join(filter(None, (self.schema.get("namespace"), self.schema["name"])))
@@ -57,7 +62,7 @@ class CopyDeclaration:
 
     @property
     def digest(self) -> str:
-        """Equal for declarations that give the same events."""
+        """A hash that is equal for declarations that give the same events."""
         return hashlib.sha256(_as_text(self.describe()).encode(errors="surrogatepass")).hexdigest()[:16]
 
     def differs_only_in_defaults(self, later: Self) -> bool:
@@ -75,13 +80,13 @@ class CopyHistory:
 
     Attributes:
         declarations: the declarations with which its events were copied.
-        accepted: the digests of those whose events `fluvial apply` was told to keep.
-        is_assumed: its first copier recorded no history, so its oldest events may be of another declaration.
-        first_offsets: where it began in the source, by partition; 0 for the others.
-        has_other_source: some events are from a topic that the source has replaced.
+        accepted: the digests of the declarations whose events `fluvial apply` was told to keep.
+        is_assumed: whether the first copier recorded no history, so that the oldest events may be of another declaration.
+        first_offsets: where the copy began in the source, by partition. It began at 0 in any further partitions.
+        has_other_source: whether some events are from a topic that the source has replaced.
         retired: the digests of the declarations that `fluvial apply` has replaced. Their copiers stand by.
-        revision: how often that has happened.
-        is_being_replaced: `fluvial apply` has begun a new copy. All copiers stand by.
+        revision: how often `fluvial apply` has replaced declarations.
+        is_being_replaced: whether `fluvial apply` has begun a new copy. All copiers stand by.
     """
 
     declarations: tuple[CopyDeclaration, ...] = ()

@@ -1,4 +1,8 @@
-"""JSON values, plain or in Confluent's framing. A schema only matters for its logical types."""
+"""Decodes the JSON records of an external topic, plain or after Confluent's schema id.
+
+`JsonFormat` builds a dict for each record. It only uses a schema for its logical types, such as integers that are times.
+`JsonScanner` is the fast path for records without these: it returns just the cells, which are the texts at the declared paths.
+"""
 
 import json
 from collections.abc import Sequence
@@ -59,7 +63,7 @@ class JsonScanner:
         self._tree = build_tree([tuple(path.split(".")) for path in paths])
 
     def scan(self, records: RecordColumns) -> tuple[Cells, list[RowError]]:
-        """Return what `JsonFormat` and `cells_of_documents` do for records without logical types."""
+        """Return the cells and the errors. Python's parser reads the records on which the compiled scanner gives up."""
         values = _without_frames(records.value)
         data = np.append(values.buffer, np.uint8(0))
         # An item and the separator after it have two bytes or more. Room for items takes no memory until it is used.
@@ -74,7 +78,7 @@ class JsonScanner:
 
 
 def _as_cells(out: ScanOutput, list_items: Spans) -> Cells:
-    """Make each scalar an item too, after those of the lists. This changes ``out``."""
+    """Return the scanner's output as cells, whose items are those of the lists and then the scalars. This changes ``out``."""
     is_scalar = out.shape == SCALAR
     starts = np.concatenate((list_items.start, out.start[is_scalar]))
     lengths = np.concatenate((list_items.length, out.length[is_scalar]))

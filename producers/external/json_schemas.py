@@ -1,4 +1,8 @@
-"""The logical types of JSON records. Kafka Connect names them in each record's envelope, or in a registered JSON Schema."""
+"""Decodes the logical types in the JSON records of an external topic, such as integers that are times.
+
+Kafka Connect names these types either in a registered JSON Schema, or in an envelope: a record of the form ``{"schema": ...,
+"payload": ...}``.
+"""
 
 import json
 import re
@@ -33,7 +37,7 @@ class TypedSchemas:
         self._schemas: dict[int | UUID, Any] = {}
 
     def find(self, records: RecordColumns) -> dict[int, Any]:
-        """Return the schemas of the records that have such a one, by row.
+        """Return the schema of each record whose registered schema has logical types, by row.
 
         Raises:
             RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
@@ -87,6 +91,7 @@ def decode_logical_types(document: Any, registered: Any) -> Any:
 
 
 def _decode(value: Any, node: Any, root: Any, depth: int) -> Any:
+    """Decode a value by its ``node`` in a schema. References are resolved in ``root``, the whole JSON Schema."""
     if value is None or not isinstance(node, dict) or depth > MAX_DEPTH:
         return value
     if (logical_type := find_logical_type(node)) is not None:

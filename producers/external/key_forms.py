@@ -1,8 +1,11 @@
-"""Finds the tombstones that would miss their row, because the record keys are not the primary key: ``user:7`` for ``7``.
+"""Finds the tombstones of an external topic that would miss their row, so that they become dead letters.
 
-The first row with a record key decides that for its partition, and the copier stores the decision among the encodings. So
-the result depends only on the partition's log, and an audit or a redrive repeats it.
-Keys may be private: only their form is stored.
+A tombstone is a record with a key and no value, which deletes the row with that primary key. That fails if the producer's record
+keys are not the primary key, such as ``user:7`` for ``7``. The first row with a record key decides this for its partition. The
+decision is kept in ``encodings``, which the copier stores with its position. So the result depends only on the partition's log,
+and an audit or a redrive repeats it.
+
+Keys may be private, so only their form is stored, such as ``x:x`` for ``user:7``.
 """
 
 import json
@@ -85,7 +88,7 @@ class KeyForms:
 
 
 def _is_plain(key: Any) -> bool:
-    """A key with fields names the primary key itself."""
+    """Return whether a key is a single value. A key with fields needs no check, because it names the primary key itself."""
     return key is not None and not isinstance(key, dict)
 
 

@@ -1,4 +1,8 @@
-"""Turns the position of a Debezium change in its database's log into fields that workers can compare."""
+"""Turns the position of a Debezium change in its database's log into fields that workers can compare.
+
+Workers order the changes of a row by these hidden fields. Positions are written as texts that sort like the log, for PostgreSQL,
+MySQL, MariaDB and SQL Server.
+"""
 
 import re
 from collections.abc import Mapping
@@ -13,7 +17,7 @@ _GTID = re.compile(r"([^,/]+)[:-]([0-9]{1,20})")
 
 
 def read_origin(source: Mapping[str, Any], operation: str) -> dict[str, Any]:
-    """Return the fields for the ``source`` of a change event.
+    """Return the hidden fields for the ``source`` object of a change event. The ``operation`` "r" is a row of a snapshot.
 
     Raises:
         PayloadError: its position is invalid.
@@ -36,6 +40,7 @@ def read_origin(source: Mapping[str, Any], operation: str) -> dict[str, Any]:
 
 
 def _read_sequence(source: Mapping[str, Any], position: str, operation: str) -> str | None:
+    """Return the change's place in the order of commits, as ``log/ordinal``. Only ordinals of the same log are comparable."""
     if source["connector"] == "postgresql":
         if operation == "r":
             return f"/{position}"

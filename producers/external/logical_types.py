@@ -1,6 +1,8 @@
-"""The logical types of Kafka Connect and Debezium: integers that are times or dates, and bytes that are decimals. Pure.
+"""Decodes the logical types of Kafka Connect and Debezium: integers that are times or dates, and bytes that are decimals.
 
-Their other types, such as ``ZonedTimestamp`` and ``MicroDuration``, are texts and numbers that need no decoding.
+The type of a value comes from its record's schema, or from the option ``logical_types`` of the external topic. Pure.
+
+Other logical types, such as ``ZonedTimestamp`` and ``MicroDuration``, are texts and numbers that need no decoding.
 """
 
 import base64
@@ -58,7 +60,7 @@ _DECLARED_DECIMAL = re.compile(re.escape(DECIMAL) + r"\((-?[0-9]{1,4})\)")
 
 
 class EncodedTime(int):
-    """An integer that stands for a time. Numeric fields get the integer, all others its `isoformat`."""
+    """An integer that counts units of ``unit_ns`` nanoseconds. Numeric fields get the integer, all others its `isoformat`."""
 
     kind: TimeKind
     unit_ns: int
@@ -138,7 +140,7 @@ def find_logical_type(node: Mapping[str, Any]) -> LogicalType | None:
 
 
 def format_infinity(since_epoch: int) -> str:
-    """Return the text of a time outside the years 1 to 9999. PostgreSQL's values of these names are written as such times."""
+    """Return "infinity" or "-infinity" for a time outside the years 1 to 9999, which is how PostgreSQL's infinities arrive."""
     return "infinity" if since_epoch > 0 else "-infinity"
 
 

@@ -1,6 +1,7 @@
-"""How far an external topic is copied. The position is a record in the same transaction as the events before it.
+"""Stores and reads a copier's position: how far it has copied an external topic into a topic of fluvial.
 
-Offsets of a consumer group would not do: Kafka deletes them after a week without members, and the copy would begin again.
+The position is a record in a topic of its own, written in the same transaction as the events before it. Offsets of a consumer
+group would not do: Kafka deletes them after a week without members, and the copy would begin again.
 """
 
 import asyncio
@@ -21,10 +22,17 @@ from fluvial.stream_apps.plan.copy_names import position_topic
 
 @dataclass(frozen=True, slots=True)
 class CopyPosition:
-    """The next offset to copy in each partition of ``source``. The ids tell topics from later ones of the same name.
+    """All that a copier needs to continue a copy.
 
-    ``skipped`` counts the offsets of accepted gaps, which the copy lacks. ``encodings`` are those of its `Converter`.
-    ``vanished_fields`` only serve warnings.
+    Attributes:
+        source: the name of the external topic.
+        source_id: Kafka's id of that topic, which tells it from a later topic of the same name.
+        topic_id: Kafka's id of the topic that the copier writes.
+        offsets: the next offset to copy in each partition of the source.
+        history: the declarations with which the events were converted.
+        skipped: how many offsets the copy lacks because an operator has accepted gaps in the source.
+        encodings: the decisions that earlier records have settled, such as the unit of a column's times.
+        vanished_fields: the declared paths that the newest records lack. They only serve warnings.
     """
 
     source: str
@@ -53,7 +61,7 @@ async def read_position(kafka: KafkaSettings, topic: str) -> CopyPosition | None
 
 
 def read_positions(kafka: KafkaSettings, topics: Collection[str]) -> dict[str, CopyPosition]:
-    """Return the positions of those event topics that have one. Blocking; see `read_position`."""
+    """Return the positions of those event topics that have one. Blocking; it raises the errors of `read_position`."""
     existing = KafkaAdmin.connect(kafka).find_partition_counts(set(map(position_topic, topics))) if topics else {}
     found = {topic: asyncio.run(read_position(kafka, topic)) for topic in topics if position_topic(topic) in existing}
     return {topic: position for topic, position in found.items() if position is not None}

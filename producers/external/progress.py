@@ -1,4 +1,7 @@
-"""Tracks the time up to which a copy is complete, the copier's metrics, and warnings about its records."""
+"""Tracks how far a copier has copied its source, an external topic, and provides its metrics.
+
+It also logs warnings if the records suggest a wrong declaration, such as a field that is always null.
+"""
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -35,7 +38,7 @@ class CopyProgress:
         return offsets_between(self.offsets, self.ends)
 
     def note_ends(self, asked_ms: int, ends: Mapping[int, int]) -> None:
-        """Note where the source ended when it was asked, or later."""
+        """Note the end offsets of the source, which Kafka was asked for at ``asked_ms`` (epoch ms)."""
         self.ends = ends
         self._awaited = self._awaited or (asked_ms, ends)
         self._advance()
@@ -46,6 +49,7 @@ class CopyProgress:
         self._advance()
 
     def _advance(self) -> None:
+        """Move ``copied_until_ms`` to the time of the awaited end offsets, once the copy has reached them."""
         if self._awaited is not None and not offsets_between(self.offsets, self._awaited[1]):
             self.copied_until_ms, self._awaited = self._awaited[0], None
 
@@ -71,7 +75,7 @@ class CopyCounts:
         self._warned_ms: dict[str, int] = {}
 
     def note_conversion(self, conversion: "Conversion") -> None:
-        """Count what is skipped, and warn."""
+        """Count the skipped records of a batch, and warn about errors, missing zones, mixed units and paths that find nothing."""
         source = self._converter.source
         self.skipped += conversion.skipped
         self._converted += len(conversion.events)

@@ -1,4 +1,8 @@
-"""Protobuf values in Confluent's framing: a schema id, the position of the message's type in that schema, and the message."""
+"""Decodes the Protobuf records of an external topic to dicts, with schemas from the registry.
+
+Values have Confluent's framing: a schema id, the message indexes, and the message. The indexes give the position of the message's
+type in that schema, one for each level of nesting. The id and the indexes may be in a header instead.
+"""
 
 import logging
 from collections.abc import Callable, Mapping

@@ -51,6 +51,7 @@ class MessageReader:
             return False
 
     def _relax_type(self, name: str, message: Any) -> None:
+        """Change a type's strings to bytes and its maps to lists, and remember which fields were strings or are repeated."""
         message.options.ClearField("map_entry")
         for field in message.field:
             if field.label == field.LABEL_REPEATED:

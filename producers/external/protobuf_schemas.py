@@ -1,4 +1,9 @@
-"""Descriptors of Protobuf schemas in a registry. Registries return the text of a schema, which ``protoc`` compiles."""
+"""Compiles the Protobuf schemas of a registry to descriptors, with which the copier decodes external topics.
+
+Registries return the text of a schema, so ``protoc`` runs in a subprocess. A record names its type by message indexes: the type's
+position in the schema, one for each level of nesting. Protobuf represents a map as a list of a nested entry type, and serializers
+differ in whether they count these types.
+"""
 
 import base64
 import importlib.util
@@ -35,7 +40,7 @@ class CompiledSchema:
     """A schema with its imports.
 
     Attributes:
-        files: a ``FileDescriptorProto`` of each, after those that it imports. The last one is the schema itself.
+        files: the ``FileDescriptorProto`` of each file, after those that it imports. The last one is the schema itself.
         map_entries: the full names of the types that are entries of maps.
         undeclared_entries: the schema's own messages that protoc has generated from ``map<…>``.
     """

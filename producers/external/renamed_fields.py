@@ -1,8 +1,11 @@
-"""Makes dead letters of the records in which a declared field has a new name. For a database's rows, see `renames`.
+"""Rejects the records of an external topic in which a declared field has a new name, so that they become dead letters.
 
-The first record of a partition that has a field is its *reference*, which the copier stores among the encodings. A later record
-shows a rename if it lacks the field, and has a name that the reference lacks: in the field's place, or with a value of its kind.
-The result depends only on the partition's log, so an audit or a redrive repeats it.
+The first record of a partition that has a field is that field's *reference*. References are kept in ``encodings``, the decisions
+that the copier stores with its position. A later record shows a rename if it lacks the field, and has a name that the reference
+lacks: in the field's place, or with a value of its kind. The result depends only on the partition's log, so an audit or a redrive
+repeats it.
+
+A document is the part of a record that becomes one event. `documents.find_renames` checks the rows of databases instead.
 """
 
 import json
@@ -39,7 +42,7 @@ class RenamedFields:
         self._encodings = encodings
 
     def find(self, documents: Documents, is_checked: Mask) -> list[RowError]:
-        """Return an error for each record that shows a rename in one of some documents."""
+        """Return an error for each record that shows a rename in one of its checked documents."""
         is_missing = self._absent_fields.find_missing(documents)
         errors: dict[int, RowError] = {}
         for reference in self._update_references(documents, is_checked, is_missing):
@@ -62,6 +65,7 @@ class RenamedFields:
     def _update_references(
         self, documents: Documents, is_checked: Mask, is_missing: Mapping[str, Mask]
     ) -> list[_Reference]:
+        """Return the references of the batch's partition, after adding one for each path that has its first value here."""
         entry = f"$fields {documents.records.partition}"
         references = [_Reference(*stored) for stored in json.loads(self._encodings.get(entry, "[]"))]
         referenced_paths = {path for reference in references for path in reference.fields}

@@ -1,4 +1,10 @@
-"""Decides at which offsets a copier continues, and when it must refuse to."""
+"""Decides at which offsets a copier continues, and when it must refuse to.
+
+A copier converts an external topic (the source) into a topic of fluvial (the copy), and stores its position with the events.
+Since then, either topic may have been recreated, or Kafka may have deleted records that were not copied yet. The copier only
+skips such a gap if an operator has accepted it. The module also continues the copy's history, which lists the declarations that
+its events were converted with.
+"""
 
 import logging
 from collections.abc import Mapping
@@ -27,7 +33,7 @@ def resume(
     """Return the position from which to copy.
 
     ``current`` has the topics as they are now, and the first offset of each partition; ``ends`` has their ends.
-    ``start_offsets`` are those of ``start``, if it is a time.
+    ``start`` is the option that says where a new copy begins. If it is a time, ``start_offsets`` are the offsets at that time.
 
     Raises:
         SourceLostError: records were deleted before they were copied, or the source is another topic.
@@ -79,7 +85,7 @@ def continue_history(stored: CopyPosition | None, resumed: CopyPosition, declare
 def _require_new_source_accepted(
     stored: CopyPosition, current: CopyPosition, ends: Mapping[int, int], accepted: AcceptedGaps
 ) -> None:
-    """The new topic may be a mirror of the old one, whose records would then count twice."""
+    """Refuse a new source unless an operator has accepted it. It may mirror the old one, whose records would then count twice."""
     gaps = [Gap(current.source, p, stored.offsets.get(p, 0), first, ends[p]) for p, first in current.offsets.items()]
     if not all(map(accepted.accepts, gaps)):
         change = "was recreated" if stored.source == current.source else f"replaces {stored.source}"

@@ -1,4 +1,9 @@
-"""Reads the row that a change has, in whatever envelope, as a document of a changing table. Pure."""
+"""Reads the row in a change record of an external topic as a document of a changing table. Pure.
+
+An image is the row as the record has it, possibly inside an envelope that describes the change. A document has the row's values
+by their declared paths, and hidden fields. One lists the columns for which Debezium has sent only a placeholder, so that they
+keep their stored values. Another has a doubt: a reason why the row may be wrong, such as an absent column.
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -13,15 +18,15 @@ from fluvial.producers.external.placeholders import is_unavailable
 from fluvial.stream_apps.declare.external import External
 
 Document = dict[str, Any]
-# Where a document has its `RowLayout`.
+# The key under which a document has its `RowLayout`.
 LAYOUT = "$layout"
-# Where it has the object that it was made of, if that is not in the envelope of a database.
+# The key under which it has the object that it was made of, if that is not in the envelope of a database.
 PLAIN_RECORD = "$record"
 
 
 @dataclass(frozen=True, slots=True)
 class RowChange:
-    """The values by path for one event, and the ``row`` of its record. ``has_schema``: logical types are decoded."""
+    """A document, and the index of its record in the batch. If that record ``has_schema``, its logical types are decoded."""
 
     row: int
     document: Document
@@ -32,7 +37,7 @@ class RowChange:
 class RowLayout:
     """The columns of a database's ``row``, whose paths begin with ``prefix``.
 
-    ``absent`` are the declared ones that it lacks. Only then are the ``undeclared`` ones listed.
+    ``absent`` are the declared columns that the row lacks. Its ``undeclared`` columns are only listed if some are absent.
     """
 
     row: Document
@@ -71,7 +76,7 @@ class RowImages:
         """Return the values of a row. Placeholders are null, and their columns are listed as `UNCHANGED`.
 
         Raises:
-            PayloadError: a column cannot do without such a value.
+            PayloadError: a placeholder is in the primary key, or in a column that cannot keep its stored value.
         """
         document = {path: find_value(image, path) for path in self._paths}
         unchanged = []

@@ -1,4 +1,4 @@
-"""Read the newest records of a topic, and detect their format."""
+"""Reads the newest records of an external topic and detects their format, so that `fluvial infer` can suggest a table."""
 
 import asyncio
 import math
@@ -93,7 +93,7 @@ def detect_format(topic: str, batches: Sequence[RecordColumns], schema_type: Cal
 
 
 def find_frame(value: bytes, header: bytes | None) -> int | UUID | str | None:
-    """Return "json", the schema id of another format, or None."""
+    """Return "json" for a JSON object. For other values, return the schema id in ``header`` or in their first bytes, or None."""
     text = (value[FRAME:] if value[:1] == b"\0" else value).removeprefix(b"\xef\xbb\xbf").strip()
     if text.startswith(b"{") and text.endswith(b"}"):
         return "json"

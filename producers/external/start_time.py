@@ -1,4 +1,4 @@
-"""Where the copy of a source begins if its ``start`` is a time."""
+"""Finds the offsets at which a copier begins in an external topic whose option ``start`` is a time."""
 
 from collections.abc import Mapping
 
@@ -7,7 +7,7 @@ from fluvial.stream_apps.declare.external import External
 
 
 def find_start_offsets(admin: KafkaAdmin, source: External, ends: Mapping[int, int]) -> dict[int, int] | None:
-    """Return each partition's first record at or after that time, or else its end. None if it is no time. Blocking.
+    """Return each partition's first offset at or after the start time, or else its end. None if ``start`` is no time. Blocking.
 
     ``ends`` must have been read before, so that no record between both requests is skipped.
 

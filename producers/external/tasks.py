@@ -1,4 +1,4 @@
-"""Run tasks together, and end them reliably."""
+"""Runs asyncio tasks together, and cancels them reliably."""
 
 import asyncio
 from collections.abc import Coroutine, Sequence

@@ -1,10 +1,11 @@
-"""Merge the partitions of a source by event time, so that the copy has its history in order. Pure.
+"""Merges the partitions of an external topic by event time, so that the copier writes its history in order. Pure.
 
-What is taken is a beginning of each partition, so one offset per partition says what is copied.
-For events, the order only saves work: views change few of their earlier rows.
+Converted events wait here until all partitions have been fetched up to their time. Each portion that is taken continues every
+partition without a gap, so one offset per partition says what is copied.
 
-Changes keep the order of their partition, and are merged by the timestamps of their records. That decides between the versions of
-a key that has moved to another partition, as when the source has got more of them.
+For events, the order only saves work: views change few of their earlier rows. The changes of a changing table keep the order of
+their partition, and are merged by the timestamps of their records. That decides between the versions of a key that has moved to
+another partition, as when the topic has got more partitions.
 """
 
 from collections import deque
@@ -19,7 +20,7 @@ from fluvial.producers.external.conversion import EncodedEvents
 
 # Partitions are fetched until their waiting events have this size together.
 BUFFER_BYTES = 16 << 20
-# So small a share of a fetch does not count as its end: one wrong clock would release the other partitions too early.
+# This share of a fetch's latest times is ignored: one wrong clock would otherwise release the other partitions too early.
 OUTLIER_SHARE = 0.01
 _EARLIEST, _LATEST = np.iinfo(np.int64).min, np.iinfo(np.int64).max
 
@@ -35,7 +36,10 @@ class Portion:
 
 @dataclass(slots=True)
 class _Partition:
-    """``taken`` and ``fetched`` are next offsets; between them are the waiting ``blocks`` and ``letters``."""
+    """The waiting events (``blocks``, one for each fetch) and dead letters of a partition.
+
+    They come from the offsets between ``taken`` and ``fetched``, which is exclusive. ``end`` is the end of the partition's log.
+    """
 
     taken: int
     fetched: int
@@ -82,7 +86,7 @@ class TimeOrder:
     """The converted records of all partitions that are not copied yet."""
 
     def __init__(self, offsets: Mapping[int, int], ends: Mapping[int, int]) -> None:
-        """Begin at these offsets. The others wait for a partition until it has been fetched to its end."""
+        """Begin at these offsets, by partition. A partition holds back the others until it has been fetched to its end."""
         self._partitions = {number: _Partition(offset, offset, ends[number]) for number, offset in offsets.items()}
 
     @property

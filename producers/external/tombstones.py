@@ -1,4 +1,7 @@
-"""The record keys of an external topic, and the rows of a changing table that its tombstones delete."""
+"""Decodes the record keys of an external topic, and finds the rows of a changing table that its tombstones delete.
+
+A tombstone is a record with a key and no value. Its key must therefore supply the primary key of the row.
+"""
 
 import json
 import re
@@ -70,7 +73,10 @@ def as_key_fields(key: Any) -> dict[str, Any]:
 
 
 def place_key(key: Any, key_paths: Mapping[str, str]) -> dict[str, Any]:
-    """Return a record key at the paths from which other records get their primary key. ``key_paths`` has their columns."""
+    """Return the values of a record key by the paths at which other records have their primary key.
+
+    ``key_paths`` has the column for each such path.
+    """
     if not isinstance(key, dict):
         return dict.fromkeys(key_paths, key) if len(key_paths) == 1 else {}
     document = {}

@@ -1,4 +1,11 @@
-"""Reads the records of a changing table in JSON, Avro or Protobuf, and adds the deletions that they imply."""
+"""Reads the JSON, Avro or Protobuf records of an external topic as upserts and deletions of a changing table.
+
+A record has one item, or several if the option ``explode`` names a list. Each item becomes documents: dicts with a row's values
+by path. A document with `TOMBSTONE` deletes its row. Records also imply deletions: of a row that no longer meets the option
+``where``, and of the old primary key after an update of that key.
+
+An envelope is what Maxwell, Canal or Debezium's flattening adds to a row to describe its change.
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -43,7 +50,7 @@ class UpsertReader:
         self._deleted_paths = [TOMBSTONE, *([source.fields.get(deleted, deleted)] if deleted else [])]
         self._has_child_rows = _has_child_rows(source, mapping)
         self._source = source
-        # JSON may leave out a null, but a record with a schema has all fields of that.
+        # JSON may leave out a null, but a record with a schema has all fields of that schema.
         self._schema_paths = [path for path in self._images.column_paths if source.format != "json" and "." not in path]
 
     def read_tombstone(self, record_key: Any) -> list[Document]:
@@ -61,7 +68,7 @@ class UpsertReader:
         """Yield the documents for the items of one record. ``record_key`` is only needed with ``where``.
 
         Raises:
-            PayloadError: one cannot be read.
+            PayloadError: an item cannot be read.
         """
         if envelope and envelope.is_notice:
             return
@@ -95,7 +102,7 @@ class UpsertReader:
         return document | {DOUBT: Doubt.LIST_ITEM}
 
     def _read_deletion(self, item: Document, envelope: Envelope | None) -> Document:
-        """Its other values need not fit their columns."""
+        """Return a deletion with only the key and the version of an item, whose other values need not fit their columns."""
         document = {path: find_value(item, path) for path in (*self._images.key_paths, *self._version_paths)}
         return document | {TOMBSTONE: True, CHANGE_TABLE: envelope.table if envelope else None}
 
@@ -131,7 +138,7 @@ class UpsertReader:
         return is_missing or is_default or bool(_NO_VERSION.fullmatch(cell_text(version)))
 
     def _find_old_key(self, item: Document, number: int, envelope: Envelope) -> Document:
-        """Maxwell and Canal send a new primary key as an update, with the changed columns in ``old``."""
+        """Return the previous values of changed key columns. Maxwell and Canal send them in the field ``old`` of an update."""
         old = None if envelope.is_flattened else item.get("old")
         if isinstance(old, list):
             old = old[number] if number < len(old) else None
@@ -145,7 +152,7 @@ def require_followable_items(topic: Topic, schema: Mapping[str, Any]) -> None:
     """Refuse a changing table whose rows are the items of a list, because no record deletes an item that has left it.
 
     Raises:
-        PipelineError: it is one.
+        PipelineError: the topic is declared as such a table.
     """
     assert topic.source is not None
     if topic.source.explode not in (None, _CANAL_ROWS) and _has_child_rows(topic.source, FieldMapping(topic, schema)):
@@ -153,7 +160,10 @@ def require_followable_items(topic: Topic, schema: Mapping[str, Any]) -> None:
 
 
 def _has_child_rows(source: External, mapping: FieldMapping) -> bool:
-    """Items belong to their record, unless they are a batch of changes: each with its own key, and able to be a deletion."""
+    """Return whether the table's rows are list items that belong to their record, like the lines of an order.
+
+    They do not if the list is a batch of independent changes: each with its own key, and able to be a deletion.
+    """
     if source.explode is None or mapping.table is None or not mapping.is_changing:
         return False
     deleted = mapping.table.deleted

@@ -1,6 +1,7 @@
-"""Notices that the events of an external topic no longer have a declared field. Changing tables count such rows instead.
+"""Warns when the events of an external topic no longer have a declared field, which then reads as null.
 
-Many formats leave out a null. So an absence only counts if it begins together with a new field, or lasts long.
+Many formats leave out a null. So a field only counts as vanished if its absence begins together with a new field, or lasts long.
+Only the first and the last event of each batch are examined. Changing tables do not use this: they count such rows instead.
 """
 
 import logging
@@ -18,7 +19,7 @@ REMEDY = "declare aliases if it was renamed, or defaults if it was dropped or is
 
 @dataclass(frozen=True, slots=True)
 class FieldSample:
-    """The declared paths that one event lacks, and the names that it has beside declared ones, but nobody reads."""
+    """The declared paths that one event lacks (``absent``), and its names that the declaration does not read (``unread``)."""
 
     absent: frozenset[str]
     unread: frozenset[str]
@@ -37,7 +38,14 @@ class BatchFields:
 
 @dataclass(slots=True)
 class _Partition:
-    """The last sample, all unread names so far, for how many events each path is absent, and those that count."""
+    """What the batches of one partition have shown.
+
+    Attributes:
+        last: the newest sample.
+        unread: all unread names so far.
+        absences: for how many events each path has been absent.
+        vanished: the paths that count as vanished.
+    """
 
     last: FieldSample | None = None
     unread: set[str] = field(default_factory=set)
@@ -53,11 +61,11 @@ class VanishedFields:
         self._has_all_fields = format_name == "avro"
         self._partitions = defaultdict[int, _Partition](_Partition)
         self._restored: set[str] = set()
-        #: Those that the newest events of some partition lack. Any thread may read this.
+        #: The vanished paths, which the newest events of some partition lack. Any thread may read this.
         self.paths: tuple[str, ...] = ()
 
     def restore(self, paths: Iterable[str], checked_paths: Collection[str]) -> None:
-        """Begin anew with what an earlier copier has noticed, as far as its declaration still holds."""
+        """Start again with the vanished ``paths`` that an earlier copier has stored, if ``checked_paths`` still has them."""
         self._partitions.clear()
         self._restored = {path for path in paths if path in checked_paths}
         self.paths = tuple(sorted(self._restored))
@@ -92,6 +100,6 @@ class VanishedFields:
 
 
 def describe_vanished(source: str, paths: Sequence[str]) -> str:
-    """Return the warning."""
+    """Return the warning that a source's newest records lack these paths."""
     fields = f"the field {paths[0]}, which reads" if len(paths) == 1 else f"the fields {', '.join(paths)}, which read"
     return f"the newest records of {source} lack {fields} as null"

@@ -1,6 +1,7 @@
-"""A connector that runs for weeks: it reads a feed, publishes batches, and only then stores the feed's cursor.
+"""The connector of a social feed: it reads messages, publishes them in batches, and reconnects after failures.
 
-Cursors are in a compacted topic, so that any machine can take over.
+A cursor is the feed's own position, from which it can resume. The connector stores it only after a batch is published. Cursors
+are in a compacted topic, so that any machine can take over.
 """
 
 import asyncio
@@ -70,16 +71,19 @@ def _decode_cursor(value: bytes) -> str:
 
 
 class FeedConnector:
-    """Publishes the messages of one source to the topics of posts and deletions.
+    """Publishes the messages of one source to the topics of posts and deletions, and optionally to a changing table.
 
-    A cursor is stored only after Kafka has acknowledged everything before it. Messages that a feed repeats are
-    recognised here as long as they are in memory, and later by workers, by ``post_id``. ``counts`` has the keys post,
-    edit, deletion, other, unreadable, rejected, repeated, reconnected, gaps. ``problem`` is the reason why no messages
-    arrive, or None.
+    A cursor is stored only after Kafka has acknowledged everything before it. Messages that a feed repeats are recognised here as
+    long as they are in memory, and later by workers, by ``post_id``.
 
-    ``deletions`` has one entry per pseudonym key, the current one last: the author of a deleted account has another
-    pseudonym with each key. So has ``table``, if a changing table also gets the posts, edits and deletions.
-    ``posts`` is None if only that table gets posts.
+    ``posts``, ``deletions`` and ``table`` validate and encode the events of these three targets. ``posts`` is None if only the
+    table gets posts. The other two have one validator for each pseudonym key, the current one last, because the author of a
+    deleted account has another pseudonym with each key.
+
+    Attributes:
+        counts: has the keys post, edit, deletion, other, unreadable, rejected, repeated, reconnected and gaps.
+        reasons: counts why messages were rejected or unreadable.
+        problem: the reason why no messages arrive, or None.
     """
 
     def __init__(
@@ -166,6 +170,7 @@ class FeedConnector:
                 await asyncio.gather(following, return_exceptions=True)
 
     async def _publish(self, batch: list[FeedMessage], cursor: str | None) -> str | None:
+        """Publish a batch, store its last cursor, and return the cursor from which to resume."""
         posts = [f for f in batch if f.kind == "post" and self._is_new(f)]
         self._count("post", posts, await self._publish_events(self._posts or self._table[-1], posts))
         gone = [f for f in batch if f.kind == "deletion" and self._is_new(f)]
@@ -241,6 +246,7 @@ class FeedConnector:
         return fields
 
     def _is_new(self, found: FeedMessage) -> bool:
+        """Return whether a message is not among the recent ones, and remember it with its author."""
         if not isinstance(found.fields.get("post_id"), str):
             return True  # the validation rejects it with a reason
         name = _name(found)

@@ -1,4 +1,7 @@
-"""Parsers for the messages of each network. Pure functions."""
+"""Parses the messages of Bluesky, Mastodon, Wikimedia and NDJSON feeds to the common `FeedMessage`.
+
+A cursor is the feed's own position after a message, from which a connector can resume.
+"""
 
 import json
 import re
@@ -28,7 +31,7 @@ GAP_MS = 60_000
 class FeedMessage:
     """One message of a feed: its kind, its fields (of SocialPost or PostDeletion), and the cursor after it.
 
-    An "edit" has the fields of the post after it, and the time at which it was ``changed``.
+    An "edit" has the fields of the edited post, and the time at which it was ``changed``.
 
     A "gap" is not a message. It means that the feed lacks earlier messages; ``reason`` describes them.
     """
@@ -84,7 +87,7 @@ def parse_jetstream(message: Any) -> FeedMessage:
 
 
 def parse_jetstream2(message: Any) -> FeedMessage:
-    """Parse a frame of Jetstream's successor.
+    """Parse a frame of version 2 of Bluesky's Jetstream.
 
     This is ``network.bsky.jetstream.subscribeEvents`` with subprotocol ``xrpc.v1.json``. The cursor is the time at
     which the server received the event, in microseconds, as in version 1. An "info" frame means that the server could

@@ -1,4 +1,4 @@
-"""The posts, edits and deletions of a feed as the rows of a changing table, from which views get the current posts."""
+"""Turns the posts, edits and deletions of a social feed into rows of a changing table, which then has the current posts."""
 
 from collections.abc import Collection, Mapping
 from typing import Any

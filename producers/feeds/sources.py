@@ -1,6 +1,7 @@
-"""Sources of feeds: WebSockets, server-sent events, and NDJSON from files and commands.
+"""Sources of social feeds: WebSockets, server-sent events, and NDJSON from files and commands.
 
-Each opens one connection; the caller reconnects.
+Each call of ``messages`` opens one connection, and the caller reconnects. A cursor is the feed's own position after a message,
+from which it can resume. A "gap" is a pseudo-message which reports that messages are missing.
 """
 
 import asyncio
@@ -72,7 +73,7 @@ class FeedSource(Protocol):
 class JetstreamSource:
     """Bluesky's Jetstream: a WebSocket with ``cursor`` in microseconds.
 
-    Version 2 is its successor, ``network.bsky.jetstream.subscribeEvents``. Both accept the same cursors, so a feed can
+    Version 2 of the protocol is ``network.bsky.jetstream.subscribeEvents``. Both accept the same cursors, so a feed can
     change the version.
     """
 
@@ -84,7 +85,7 @@ class JetstreamSource:
         self._version = version
 
     async def messages(self, cursor: str | None) -> AsyncIterator[FeedMessage]:
-        """See `FeedSource.messages`."""
+        """Yield the messages from shortly before ``cursor`` on, and a "gap" if the server resumes far from it."""
         parameters: dict[str, str | list[str]]
         if self._version == 1:
             parameters, protocols, meaning = {"wantedCollections": POSTS}, None, parse_jetstream
@@ -147,7 +148,7 @@ class EventStreamSource:
             self._headers["Authorization"] = f"Bearer {token}"
 
     async def messages(self, cursor: str | None) -> AsyncIterator[FeedMessage]:
-        """See `FeedSource.messages`."""
+        """Yield the messages after ``cursor``, and a "gap" if some are known to be missing."""
         headers = self._headers | ({"Last-Event-ID": cursor} if cursor else {})
         timeout = httpx.Timeout(20, read=SILENCE_SECONDS)
         try:
@@ -259,7 +260,7 @@ class NdjsonSource:
         self._cursor_field = cursor_field
 
     async def messages(self, cursor: str | None) -> AsyncIterator[FeedMessage]:
-        """See `Source.found`."""
+        """Yield a message for each line after ``cursor``."""
         lines = self._from_file(self._path, cursor) if self._path is not None else self._from_command(cursor)
         async with aclosing(lines):  # type: ignore[type-var]
             async for found in lines:

@@ -1,4 +1,4 @@
-"""Reads Avro object container files with the schema in their header."""
+"""Reads Avro object container files for an import, with the schema in their header."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -12,7 +12,7 @@ from fluvial.producers.files.source_files import ImportFileError
 
 
 def read_avro(file: InputFile, size: int) -> Iterator[RecordBatch]:
-    """Yield the records of a file in batches. Their numbers, from 1, are used as line numbers.
+    """Yield the records of a file in batches of about ``size`` bytes. Their numbers, from 1, are used as line numbers.
 
     Raises:
         ImportFileError: the header is invalid, or the file holds other values than records.

@@ -1,4 +1,9 @@
-"""Checks of a mapping against the data. They stop an import before it publishes anything that is probably misread."""
+"""Checks an import's plan against the data, and stops the import before it publishes anything that is probably misread.
+
+The plan maps the columns of files to the fields of events, and a chunk is a batch of a file's rows. `check_beginnings` looks for
+a missing option, such as the time zone, the decimal separator or the encoding. `DataCheck` follows all lines. It looks for a
+second header within a file, and for readings of different sensors that the plan would merge.
+"""
 
 import re
 import shlex
@@ -49,6 +54,7 @@ def check_beginnings(sources: Sequence[SourceFile], plan: ImportPlan) -> list[Ev
 
 
 def _check_reasons(source: SourceFile, rejected: Sequence[RejectedLine], lines: int, plan: ImportPlan) -> None:
+    """Stop if the rejected ones among a chunk's ``lines`` show that the encoding, zone or decimal separator must be given."""
     path = source.file.path
     # Single typos and damaged lines are only rejected.
     many = max(1, lines // 100)
@@ -81,7 +87,7 @@ def _check_formats(source: SourceFile, chunks: Iterable[Chunk], plan: ImportPlan
 
 
 def _list_written_numbers(chunk: Chunk, plan: ImportPlan) -> list[str]:
-    """Return the columns of texts that become the numbers of a table, unless an option says how to read them."""
+    """Return the file's text columns that fill numeric columns of a table, unless an option says how to read their numbers."""
     if plan.table is None or plan.decimal is not None or plan.drop_flags:
         return []
     paths = {path for field in plan.fields if field.is_number for path in plan.columns_of(field.name)}
@@ -102,6 +108,7 @@ def _raise_contradiction(source: SourceFile, formats: ColumnFormats) -> None:
 
 
 def _check_measure_names(source: SourceFile, chunk: Chunk) -> None:
+    """Stop if the columns that ``--melt`` would turn into metrics are named after times of day."""
     times = time_column_range([measure.metric for measure in chunk.melted if ":" in measure.metric])
     if times is not None:
         raise ImportFileError(
@@ -144,17 +151,21 @@ class DataCheck:
         )
 
     def finish(self) -> SharedTimes:
-        """Compare the lines that share sensor, metric and time; see `ConflictFinder.finish`."""
+        """Compare the lines that share sensor, metric and time, and return notes about them.
+
+        Raises:
+            MergedSeriesError: their values differ, and a column that the plan omits tells them apart.
+        """
         return self._conflicts.finish()
 
 
 def check_ordered_files(sources: Sequence[SourceFile], plan: ImportPlan, event_time: str) -> SharedTimes | None:
     """Check files whose events can be published as they are read. Return None as soon as they are not in time order.
 
-    Such files are sorted first, and checked meanwhile. Here, only the columns that identify a line are read.
+    Unordered files are sorted first, and checked during that. Here, only the columns that identify a line are read.
 
     Raises:
-        ImportFileError: see `DataCheck`.
+        ImportFileError: a file has a second header, or the plan would merge different sensors.
     """
     if event_time not in plan.columns:
         return SharedTimes()

@@ -33,7 +33,7 @@ _WINTER_AND_SUMMER = (datetime(2025, 1, 15), datetime(2025, 7, 15))
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """What a header says about times without a zone.
+    """What a file's header says about the zone of the times that have none in their cells.
 
     Attributes:
         zone: the value of --timezone, or None if only the user knows it.
@@ -72,6 +72,7 @@ def zones_in(text: str) -> list[str]:
 
 
 def _read_clock(title: str, heading: str) -> Clock | None:
+    """Return what ``title``, the names of the time columns, and ``heading``, the lines around them, say about the zone."""
     is_local = _LOCAL_COLUMN.search(_words(title)) is not None
     statements = [line.strip('#,;"\t ') for line in heading.splitlines() if _is_about_clock(_TIME_IN_UTC.sub("", line))]
     if zones_in(title) or _UTC.search(_words(title)):  # the lines above may only say where the station is

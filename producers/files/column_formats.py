@@ -1,4 +1,7 @@
-"""Finds columns whose cells contradict each other about their format.
+"""Finds the columns of an imported file whose cells contradict each other about their format.
+
+The formats are the decimal separator, the order of day and month, and the unit of epoch numbers. An import stops or warns at a
+contradiction. A chunk is a batch of the file's rows.
 
 Each cell is converted by itself, and 1.250 is a valid number. Only the 19,90 in another line shows that it may mean 1250.
 """
@@ -24,7 +27,8 @@ from fluvial.producers.files.source_files import Chunk
 
 POINT_HINT = "use --decimal , if points separate thousands, otherwise --decimal ."
 _SAMPLE_ROWS = 1_000
-# Kinds of cells. Signs and symbols may surround a number.
+# Kinds of cells, as patterns. A pattern is also the key under which its first example is kept.
+# Signs and symbols may surround a number.
 _UNCLEAR_POINT = r"^[^\d.]*[1-9]\d{0,2}\.\d{3}\D*$"
 _DECIMAL_POINT = r"^\D*((0?|\d{4,})\.\d+|\d+\.(\d{1,2}|\d{4,}))\D*$"
 _COMMA_NOTATION = r"^\D*([\d.]+,\d+|\d{1,3}(\.\d{3}){2,})\D*$"
@@ -37,6 +41,7 @@ _SWAPPED_DATES = {
     MONTH_FIRST: rf"^{_ABOVE_TWELVE}[-/. ]{_UP_TO_TWELVE}[-/. ]\d\d",
 }
 _CLEAR_DATES = {DAY_FIRST: _SWAPPED_DATES[MONTH_FIRST], MONTH_FIRST: _SWAPPED_DATES[DAY_FIRST]}
+# Further kinds, which no pattern finds.
 _FAR_FROM_OTHERS = "far from the other numbers"
 _AMONG_COMMAS = "an unclear point among decimal commas"
 _SURPLUS_DECIMALS = "more decimals than its type"
@@ -85,7 +90,7 @@ class ColumnFormats:
         return any(_UNCLEAR_POINT in cells and _DECIMAL_POINT not in cells for cells in self._examples.values())
 
     def list_contradictions(self) -> Iterator[Contradiction]:
-        """Yield what the chunks so far have shown."""
+        """Yield the contradictions about decimal separators and the order of dates in the chunks so far."""
         time_format = self._plan.times.time_format or ""
         for name, cells in self._examples.items():
             if _UNCLEAR_POINT in cells and _DECIMAL_POINT not in cells:
@@ -110,6 +115,7 @@ class ColumnFormats:
                 )
 
     def _question_point(self, name: str, cells: Mapping[str, _Cell]) -> Iterator[Contradiction]:
+        """Yield a contradiction if other cells suggest that the point in a number such as 1.250 separates thousands."""
         number = cells[_UNCLEAR_POINT].text
         problem = f"{number} in {name} could be {number.replace('.', '')}"
         # One program has written all columns.
@@ -187,7 +193,10 @@ def read_characters(texts: pa.Array, position: int) -> U8:
 
 
 def sample_epoch_shapes(texts: pa.Array) -> I64:
-    """Return the first row of each shape that a text can have. These few show the units of all epoch numbers."""
+    """Return the first row for each length of text, with and without a point after ten digits.
+
+    These few rows show the units of all epoch numbers in the column.
+    """
     lengths = np.asarray(pc.binary_length(texts).fill_null(0)).astype(np.uint8)
     shapes = 2 * lengths + (read_characters(texts, len(str(LATEST_EPOCH))) == ord("."))
     return np.sort(np.unique(shapes, return_index=True)[1])

@@ -1,4 +1,8 @@
-"""Tells from the name of a column what its values may be. A name is only evidence, and the values decide."""
+"""Tells from the name of a column what its values may be. A name is only evidence, and the values decide.
+
+Imports and `fluvial infer` use these patterns, which cover several languages, to recognise times, sensors, ids and measures
+(measured numbers). The module also derives valid field names from the names of columns.
+"""
 
 import re
 import unicodedata
@@ -17,7 +21,7 @@ def words_of(name: str) -> str:
     return " ".join(re.sub(r"(?<=[a-z])(?=[A-Z])|[_@-]", " ", last).lower().split())
 
 
-# These are searched in the name as it is.
+# These patterns are searched in the unchanged name.
 TIME_NAME = _pattern(
     r"time|date|datum|fecha|zeit|stamp|epoch|giorno|tijd|horodat|时间|日期|日時|時刻|시간|일시|дата|время"
     r"|(?<![a-z])(ts|dt|day|tag|jour|utc)(?![a-z])|_at$|last_changed"
@@ -35,7 +39,7 @@ _SENSOR_NAMES = (
     _pattern("room|site|location|raum|standort|lieu"),
 )
 
-# These must match all of `words_of`.
+# These patterns must match the whole result of `words_of`, as in `has_name`.
 LINE_NUMBER = _pattern(
     r"#|id|(entry|record|row|line|message|event|reading) (id|nr\.?|no\.?|num(ber)?)|record|index"
     r"|row|nr\.?|no\.?|table|unnamed: \d+"
@@ -75,7 +79,7 @@ OTHER_TIME = _pattern(
 
 _LABELS = (CODE, PLACE, ADDRESS, ATTRIBUTE, HOUR, ZONE, OTHER_TIME, _pattern("time|day|week|weekday|minute|quarter"))
 
-# These are compared with each of `split_words`.
+# These sets are compared with each word of a name, as in `has_word`.
 VERSION_WORDS = frozenset({"version", "ver", "firmware", "fw", "release", "revision", "build"})
 MONEY_WORDS = frozenset({"amount", "price", "total", "cost", "fee", "balance", "revenue", "betrag", "preis", "umsatz"})
 # What can be added up, unlike a price or a temperature.
@@ -141,7 +145,7 @@ def names_sensor(name: str) -> bool:
 
 
 def new_field_name(path: str, other_names: Sequence[str]) -> str:
-    """Return a name for Avro that no other field has."""
+    """Return a valid Avro name for a column's path, with a number if ``other_names`` already has it."""
     name = re.sub(r"[^A-Za-z0-9_]+", "_", remove_accents(path)).strip("_") or "field"
     name = f"field_{name}" if name[0].isdigit() else name
     taken = {other.lower() for other in other_names}

@@ -1,4 +1,8 @@
-"""Tells the user which columns of an import are left out or stay empty, and which have values that change."""
+"""Collects notes for the user about the columns of an import. None of them stops the import.
+
+The notes say which columns of the files are left out, which columns of the table stay empty, which seem to mix formats, and where
+the conversion changes a value, such as 007 to 7. A chunk is a batch of a file's rows.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +15,7 @@ from fluvial.producers.files.rejections import quoted
 from fluvial.producers.files.source_files import Chunk, SourceFile, comparable_name, list_names
 from fluvial.producers.files.value_changes import find_change
 
-# The keys of JSON can be data, and then have no end.
+# JSON may use data as keys, so the number of paths needs a limit.
 MAX_UNREAD_PATHS = 1_000
 
 
@@ -29,7 +33,7 @@ class ColumnNotes:
     def add(self, source: SourceFile, chunk: Chunk, events: EventRows) -> None:
         """Add a chunk, and the events that it has become."""
         self._formats.setdefault(source.file.path, ColumnFormats(self._plan)).add(chunk)
-        # Other events take what their mapping selects.
+        # Only for SQL tables: an event with an Avro schema of its own is expected to take just some columns.
         if self._sql_fields and len(self._unread_paths) < MAX_UNREAD_PATHS:
             self._unread_paths |= dict.fromkeys(_list_unread_paths(source, chunk))
         for field in self._sql_fields:

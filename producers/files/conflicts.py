@@ -1,7 +1,10 @@
-"""Finds readings that share their sensor, metric and time, and the columns that would tell them apart.
+"""Finds the readings of an import that share their sensor, metric and time, and the columns that would tell them apart.
 
-With a mapping that omits such a column, two sensors would silently become one. Finding them must not slow down an import, so
-each line only leaves a hash. The files are read again if two hashes are equal.
+A reading is an event with one measured value, and these fields, with its sequence number, are its identity. Lines with one
+identity form a group, which is a conflict if their values differ.
+
+If the import's plan omits a column that tells them apart, two sensors would silently become one. The search must not slow down
+an import, so only a hash of each line's identity is kept. The files are read again if two hashes are equal.
 """
 
 import shlex
@@ -28,7 +31,7 @@ from fluvial.producers.files.source_files import ImportFileError, SourceFile, co
 
 Hashes = NDArray[np.uint64]
 
-# 128 MB. Beyond that, a part of all hash values is kept, so that equal ones stay together.
+# These take 128 MB. Beyond that, only the hashes below a limit are kept: a sample in which equal hashes stay together.
 MAX_HASHES = 1 << 24
 MAX_GROUPS, MAX_GROUP_LINES, MAX_LINES = 2_000, 50, 20_000
 _ODD_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
@@ -61,8 +64,9 @@ class SharedTimes:
     """What is known about lines with the same sensor, metric and time that no column tells apart.
 
     Attributes:
-        notes: for the user.
-        starts_again: many values differ, and the lines are far apart, as in a file with one block per sensor.
+        notes: warnings for the user.
+        starts_again: whether the times seem to start again, as in a file with one block per sensor: many lines conflict, and
+            they are far apart.
         first_conflict: the description of two such lines with different values.
     """
 

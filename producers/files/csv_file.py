@@ -1,4 +1,8 @@
-"""Reads CSV files in chunks. `split_rows` finds each row with its line number and text, and Arrow parses the valid ones."""
+"""Reads CSV files for an import, in chunks of rows with only the requested columns.
+
+The compiled `split_rows` finds each row with its line number and text, and Arrow parses the rows with the right number of cells.
+Cells stay undecoded bytes. A melted column is one that ``--melt`` turns into readings, one for each of its numbers.
+"""
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -31,7 +35,7 @@ BLOCK_BYTES = 4 << 20
 MAX_ROW_BYTES = 1 << 20
 MAX_LINE_BYTES = 64 << 20
 SAMPLE_BYTES = 1 << 16
-# Also what remains in a file after a power failure, and the end of text files in DOS.
+# A line of only these bytes is blank. NUL is what remains in a file after a power failure, and 0x1a ends text files in DOS.
 _PADDING = b" \t\r\n\0\x1a"
 # The group keeps quoted cells as they are.
 _SURPLUS_SPACES = re.compile(rb'(?m)((?<![^ \n"])"[^"\n]*")|^ +| +(?= |\r?$)')
@@ -63,7 +67,7 @@ class CsvFile:
         """``default_delimiter`` is the delimiter that the file's suffix suggests, and ``header_line`` counts from 1.
 
         ``blocks`` returns the text in blocks of a size, if the file itself is not text. ``notes`` are added to the findings.
-        For ``error_texts``, see `Chunk`.
+        ``error_texts`` are cells that stand for a failure and not for a value, such as #REF! in a spreadsheet.
         """
         self.file = file
         self._path = file.path
@@ -82,7 +86,7 @@ class CsvFile:
         return bool(places) and places <= {place for column in columns for place in self._places(column)}
 
     def read_lines_of_units(self) -> None:
-        """Take lines without numbers below the header for data."""
+        """Read the lines below the header that were taken for units as data instead."""
         self._layout = self._layout.without_units()
 
     def missing(self, columns: Sequence[str]) -> list[str]:
@@ -187,6 +191,7 @@ class CsvFile:
         return [i for i in rows.tolist() if data.startswith(header, start[i])]
 
     def _expanded(self, m: MeltedColumn) -> list[MeltedColumn]:
+        """Return the columns for one ``--melt`` item. A wildcard stands for all columns of numbers that no field reads."""
         if not m.every_leaf:
             return [m]
         used = {place for name in m.without for place in self._places(name)}
@@ -211,6 +216,7 @@ class CsvFile:
         *,
         padded: bool,
     ) -> Chunk:
+        """Parse some rows, given by their start, end, number of fields and line. ``padded`` cells have spaces to remove."""
         start, end, fields, line = rows
         good = fields == len(self._header)
         rejected = [

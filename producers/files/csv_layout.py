@@ -55,15 +55,15 @@ class CsvLayout:
     Attributes:
         header: the unique name of each column, or "" for a column that is left out.
         skipped: the number of rows before the data, including the header.
-        findings: notes on what differs from a plain file.
+        findings: notes for the user on what differs from a plain file.
         repeated: the names that several columns have. They are numbered in ``header``.
         line: the text of the header, which recurs in a file that consists of several exports.
         annotated: whether lines that begin with # describe the columns, as in the exports of InfluxDB.
         units: the unit of each column in the rows below the header, or "".
-        unit_rows: the number of these rows.
-        unit_cells: the positions of the cells that these rows fill.
+        unit_rows: the number of rows with units.
+        unit_cells: the positions of the cells that the rows with units fill.
         heading: the text of the skipped rows, without the header.
-        lacks_heading: whether most rows have one cell more than the header.
+        lacks_heading: whether a column lacks its name: most rows have one cell more than the header.
     """
 
     delimiter: str
@@ -87,10 +87,10 @@ class CsvLayout:
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
-    """The first rows of a file, split by one delimiter.
+    """One interpretation of a file: its first rows, split by one candidate delimiter.
 
     ``width`` is the most frequent number of cells, and ``share`` is the share of the rows that have it. ``header`` is the index
-    of the row with the column names.
+    of the row with the column names. For each row, ``fields`` has its number of cells, and ``line`` its line number.
     """
 
     delimiter: str
@@ -108,9 +108,10 @@ class _Reading:
 def infer_layout(
     file: InputFile, sample: bytes, *, final: bool, default: str, delimiter: str | None, header_line: int | None
 ) -> CsvLayout | None:
-    """Return the layout of a file that begins with ``sample``, or None if this has no complete row.
+    """Return the layout of a file that begins with ``sample``, or None if the sample has no complete row.
 
-    ``delimiter`` and ``header_line`` (from 1) are the user's, if given. ``default`` is used if no delimiter occurs.
+    ``final`` says that the sample is the whole file. ``delimiter`` and ``header_line`` (from 1) are the user's, if given.
+    ``default`` is used if no delimiter occurs.
 
     Raises:
         ImportFileError: two delimiters are equally plausible, or the header is missing, unclear or not UTF-8.
@@ -247,6 +248,7 @@ def split_cells(line: str, delimiter: str) -> list[str]:
 
 
 def _read(sample: bytes, delimiter: str, final: bool, header_line: int | None, skip: int) -> _Reading:
+    """Split a sample by one delimiter, and find its header after the first ``skip`` rows."""
     data = np.frombuffer(sample, np.uint8)
     start, end, fields, line, *_ = split_rows(data, ord(delimiter), final, 1 << 20)
     start, end = start[:SAMPLE_ROWS], end[:SAMPLE_ROWS]

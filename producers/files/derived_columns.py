@@ -1,4 +1,9 @@
-"""Adds columns that are not in the rows of a file, but in its path, the order of its rows, or the names of its columns."""
+"""Adds columns that are not in the rows of a file, but in its path, the order of its rows, or the names of its columns.
+
+Each class wraps the reader of a file, and is a reader itself: it yields chunks, which are batches of rows. Derived columns have
+names that begin with @, so that options such as ``--map`` can name them. A melted column, or measure, is one that ``--melt``
+turns into readings, one for each of its numbers.
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,7 +36,7 @@ _CLOCK = re.compile(r"(\d{1,2}[:h.]\d\d(?::\d\d)?(?: ?[AaPp][Mm])?)(?: ?(?:h|Uhr
 
 
 class DerivedFile:
-    """A file with further columns. Everything else is passed on to its reader."""
+    """Base class of readers that add the ``derived`` columns. Questions about other columns go to the wrapped reader."""
 
     def __init__(self, source: SourceFile, derived: Sequence[str]) -> None:
         self.file = source.file
@@ -64,7 +69,7 @@ class DerivedFile:
 
 
 class PathColumns(DerivedFile):
-    """Adds `FILE`, `FOLDER`, `ROW` and a column for each folder name such as ``device=a``."""
+    """Adds columns with the file's name, its folder's name and the row number, and one for each folder such as ``device=a``."""
 
     def __init__(self, source: SourceFile) -> None:
         file = source.file

@@ -1,6 +1,8 @@
-"""Warns of valid events that a table will not show as the user expects: duplicates, replaced rows and changed values.
+"""Warns of valid events of an import that a table will not show as the user expects.
 
-None stops an import. An export can have several versions of a post, and a post can quote a damaged text.
+These are duplicates, rows that replace each other, changed values, texts that were encoded twice, and keys with decomposed
+accents. No warning stops an import, because each case can be intended: an export can have several versions of a post, and a post
+can quote a damaged text.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,7 +24,7 @@ from fluvial.producers.files.events import EncodedEvents
 from fluvial.producers.files.import_plan import ImportPlan
 from fluvial.producers.files.source_files import Chunk, SourceFile
 
-# That takes 56 MB. Beyond that, a part of all hash values is kept, so that equal ones stay together.
+# So many entries take 56 MB. Beyond that, identities are sampled by their hash, so that equal ones stay together.
 MAX_EVENTS = 1 << 21
 _ENTRY = np.dtype([("identity", np.uint64), ("content", np.uint64), ("file", np.int32), ("line", np.int64)])
 
@@ -121,7 +123,7 @@ class _DuplicateFinder:
             self._parts = [np.sort(entries, order="identity")[: MAX_EVENTS // 2]]
 
     def describe(self, paths: Sequence[Path]) -> Iterator[tuple[str, str]]:
-        """Yield two lines and a note about different events with one identity, then the same about equal events."""
+        """Yield the place of two lines and a note: once for different events with one identity, and once for equal events."""
         entries = np.concatenate(self._parts)
         entries = entries[np.argsort(entries["identity"], kind="stable")]
         repeats = np.flatnonzero(entries["identity"][1:] == entries["identity"][:-1])

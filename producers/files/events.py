@@ -1,6 +1,11 @@
-"""Converts a chunk of a file to encoded events, following an import plan. The same chunk always gives the same events.
+"""Converts a chunk, which is a batch of a file's rows, to encoded events. The same chunk always gives the same events.
 
-An import and its dry run share this code.
+An import and its dry run share this code. `build_events` converts the cells as the import's plan says, and `EventEncoder` then
+applies the privacy rules, encodes the events as Avro, and rejects those that Kafka or a worker would refuse. An invalid cell
+raises no error: its row is marked in ``invalid``, with a reason that begins with ``where``, the name of the field.
+
+Usually a line becomes one event. With ``--melt``, it becomes one reading for each measure, which is a column of numbers: the
+column's name is the ``metric``, and its cell the ``value``.
 """
 
 import json
@@ -147,7 +152,7 @@ def build_events(chunk: Chunk, plan: ImportPlan) -> EventRows:
 def _convert_cells_with_default(
     chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRules, invalid: InvalidRows
 ) -> Column:
-    """Records that lack the columns of a field get its ``DEFAULT``. An empty cell of CSV is null, as for ``COPY``."""
+    """Convert cells, with the field's ``DEFAULT`` for records that lack its columns. An empty CSV cell is null, as in COPY."""
     column = _convert_cells(chunk, replace(f, nullable=True), plan, times, invalid)
     if chunk.find_absent is not None and is_null(column).any():
         column = fill_default(column, f, np.all([chunk.find_absent(name) for name in plan.columns_of(f.name)], axis=0))
@@ -157,7 +162,7 @@ def _convert_cells_with_default(
 
 
 def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRules, invalid: InvalidRows) -> Column:
-    """Return the cells of the columns that are mapped to a field."""
+    """Return the column of a field, converted from the file's columns that are mapped to it."""
     parts = [read_cells(chunk, name, f, plan, invalid) for name in plan.columns_of(f.name)]
     if plan.repair_text and f.kind in ("text", "texts"):
         parts = [repair_cells(part) for part in parts]
@@ -229,6 +234,7 @@ def _is_wrapped(cells: pa.Array) -> bool:
 
 
 def _mark_shortened_numbers(cells: pa.Array, invalid: InvalidRows, where: str) -> None:
+    """Mark ids and integers such as 1.23457E+14, whose other digits a spreadsheet has lost."""
     if is_text(cells.type) and (bytes_of(cells) == ord("+")).any():
         shortened = pc.match_substring_regex(to_utf8(cells, invalid, where), r"^\d[.,]\d+E\+\d+$")
         invalid.mark(
@@ -313,7 +319,7 @@ def _plain(cells: pa.Array, plan: ImportPlan, invalid: InvalidRows, where: str) 
 def _sort_faults(
     measures: Sequence[Doubles], faults: Sequence[InvalidRows], invalid: InvalidRows
 ) -> list[tuple[int, InvalidRows]]:
-    """Mark the rows without any valid measure. Return the other invalid measures: (row, its reason)."""
+    """Mark the rows that have an invalid measure and no valid one. Return the row and faults of each other invalid measure."""
     wrong = [f for f in faults if not f.good.all()]
     if not wrong:
         return []
@@ -332,7 +338,7 @@ def _melt(
     good: Mask,
     units: Mapping[str, str],
 ) -> tuple[I64, dict[str, Column], int, int]:
-    """Return the events of the valid measures: (row, columns, null measures, rows without a measure)."""
+    """Return the readings of the valid measures: their rows, their columns, and the counts of null measures and empty rows."""
     n, m = len(good), len(measures)
     sparse = np.array([measure.sparse for measure in melted], np.bool_)
     values = np.empty((n, m))
@@ -391,6 +397,8 @@ class EncodedEvents:
 
     ``keys`` and ``values`` are those of the records, ``columns`` the fields of the events. ``position`` is the number
     of bytes read from the file so far. ``accepted`` has the same events before private fields are replaced.
+    ``lines`` counts the lines read, ``empty`` those without a measure, and ``nulls`` the null measures. ``dropped`` has the
+    invalid measures of lines that still have events.
     """
 
     keys: Spans

@@ -1,4 +1,8 @@
-"""Opens the files of an import, each with the reader of the format that its content shows."""
+"""Opens the files of an import: it detects each file's format by its content, and returns the reader of that format.
+
+Tables (CSV, spreadsheets, HTML) have fixed columns. The `RECORD_FORMATS` have nested records, whose lists ``--explode`` can turn
+into rows.
+"""
 
 import re
 from collections.abc import Sequence
@@ -67,7 +71,7 @@ class FileOptions:
         time_columns: ``FIRST..LAST``, the columns whose names are times.
         text_columns: the columns that a table stores as texts. In them, a cell such as L is a value and no unit.
         sensor_columns: ``A,B``, the sensors with which the names of columns begin or end.
-        point_rows: the rows that points of line protocol become; without it, they are sensor readings.
+        point_rows: builds a table's row for each point of line protocol. Without it, points become sensor readings.
     """
 
     kind: Format | None = None
@@ -84,7 +88,7 @@ class FileOptions:
 
 
 def open_sources(files: Sequence[InputFile], options: FileOptions) -> list[SourceFile]:
-    """Open files, with the columns of `derived_columns`.
+    """Return a reader for each file, with derived columns such as ``@file`` and those that the options ask for.
 
     Raises:
         ImportFileError: a file has a format that cannot be read, or the options do not fit it.
@@ -105,7 +109,7 @@ def open_reader(file: InputFile, options: FileOptions) -> SourceFile:
     """Return the reader of a file's format.
 
     Raises:
-        ImportFileError: see `open_sources`.
+        ImportFileError: the format cannot be read, or the options do not fit it.
     """
     kind = options.kind or detect_format(file, options.encoding)
     if options.explode and kind in ("csv", "spreadsheet", "html"):

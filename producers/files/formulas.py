@@ -1,6 +1,7 @@
-"""Marks formulas that have no result. Libraries write them, and leave the calculation to the spreadsheet program.
+"""Marks the formulas of an XLSX or ODS workbook that have no stored result, so that an import rejects their cells.
 
-calamine takes them for empty cells, so they get an error of their own before it reads the file.
+Libraries write such formulas, and leave the calculation to the spreadsheet program. calamine, the library that reads workbooks,
+would take them for empty cells. So they get an error text before it reads the file.
 """
 
 import re
@@ -20,7 +21,7 @@ _IN_ODS = re.compile(rb"<table:table-cell\b(?![^>]*value-type=)(?=[^>]*table:for
 
 
 def mark_uncalculated_formulas(workbook: IO[bytes]) -> IO[bytes]:
-    """Return a workbook in which these cells have the text `NO_RESULT`."""
+    """Return a workbook in which each formula without a result has the text `NO_RESULT`."""
     marked_parts = {}
     if is_zipfile(workbook):
         with ZipFile(workbook) as book:

@@ -1,4 +1,10 @@
-"""Decides where each field of an event comes from, and checks that against the event's schema and the files."""
+"""Plans an import: decides where each field of an event comes from, and checks that against the schema and the files.
+
+A field gets its values from columns (``--map``, or the column of the same name), from a constant (``--constant``), from a hash of
+columns (``--hash``), or from its default. ``--melt`` names measures, which are columns of numbers: each of their cells becomes a
+reading, an event with the column's name as ``metric`` and the cell as ``value``. A leaf is a number or text at the end of a
+dotted path in a nested record.
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -37,13 +43,18 @@ _WORD = re.compile(r"[^.,= ]+")
 
 @dataclass(frozen=True, slots=True)
 class ImportRequest:
-    """The user's options for each field: a column, a constant (as text), or the columns to hash.
+    """The user's options for an import.
 
-    A time or a text may be in several columns: ``date,time``. ``melt`` holds measure columns, also several in one text:
-    ``column``,
-    ``metric=column``, or ``prefix.*`` for every number below a prefix. ``nulls`` are texts that mean null in columns of
-    numbers and times. ``decimal`` is the decimal separator of texts whose thousands may be separated, too.
-    ``drop_flags`` removes quality flags after numbers, ``repair_text`` undoes what exports do to texts; see `repair_text`.
+    Attributes:
+        columns: the column for each field. A time or a text may be in several columns: ``date,time``.
+        constants: the constant for each field, as text.
+        hashes: the columns to hash for each field.
+        melt: the measures, also several in one text: ``column``, ``metric=column``, or ``prefix.*`` for all numbers below a
+            prefix.
+        nulls: the texts that mean null in columns of numbers and times.
+        decimal: the decimal separator of numbers in texts, whose thousands may then be separated too.
+        drop_flags: whether to remove quality flags after numbers.
+        repair_text: whether to undo what exports do to texts, such as encoding them twice or decomposing their accents.
     """
 
     columns: Mapping[str, str] = field(default_factory=dict)
@@ -61,12 +72,20 @@ class ImportRequest:
 class ImportPlan:
     """A validated request: each event field has exactly one source, or its default.
 
-    ``key`` is the field of the record key; ``not_empty`` are text fields that must not be empty. ``constants`` hold
-    columns of one row. If a file lacks a column of ``columns``, the field has its default there. ``notes`` tell the user
-    what is omitted. ``joined`` has the fields whose texts are in several columns, such as date and time. ``units``
-    are those of the measures by metric, or that of the field value. ``labels`` are further text fields by which events are
-    grouped or identified. ``table`` has the rules of a SQL table, ``symbols`` the currency or percent signs of its numbers.
-    If it ``replaces``, each event takes the place of the stored one with its identity.
+    Attributes that `ImportRequest` has too mean the same here.
+
+    Attributes:
+        key: the field of the record key.
+        not_empty: the text fields that must not be empty.
+        columns: the column for each field. If a file lacks it, the field has its default there.
+        constants: a converted column of one row for each constant field.
+        notes: what the user should know, such as the columns that are omitted.
+        joined: the columns of each field that is read from several, such as date and time.
+        units: the units of the measures by metric, or that of the field ``value``.
+        labels: further text fields by which events are grouped or identified.
+        table: the keys and constraints of a SQL table; None if the event has an Avro schema of its own.
+        symbols: the currency or percent sign to remove from the numbers of each field.
+        replaces: whether each event takes the place of the stored one with its identity.
     """
 
     fields: tuple[EventField, ...]
@@ -90,7 +109,7 @@ class ImportPlan:
     replaces: bool = False
 
     def with_labels(self, labels: frozenset[str]) -> "ImportPlan":
-        """Return the plan with its ``labels``. All other texts are content, which is empty where a line has none."""
+        """Return the plan with its ``labels``. Other required text fields are free text, and default to the empty text."""
         fields = tuple(
             replace(f, has_default=True, default="")
             if f.kind == "text" and f.required and not f.symbols and f.name not in labels | self.not_empty
@@ -331,6 +350,7 @@ def _parse_melt(
 def _parse_wildcard_melt(
     text: str, sources: Sequence[SourceFile], used: frozenset[str], request: ImportRequest
 ) -> tuple[MeltedColumn, str]:
+    """Return the measures of ``*`` or ``prefix.*``, and a note about omitted texts. ``used`` columns are no measures."""
     prefix = text.removesuffix("*").removesuffix(".")
     leaves_of_files = [s.leaves(prefix) for s in sources]
     texts: dict[str, list[str]] = {}

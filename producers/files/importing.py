@@ -1,4 +1,9 @@
-"""Runs an import: it reads the files in chunks, converts these to events, publishes the events, and counts them."""
+"""Runs an import: it reads the files in chunks, converts these to events, publishes the events, and counts them.
+
+A chunk is a batch of a file's rows. `dry_run_file` does the same without publishing, and `SeriesCounter` summarises its events by
+series: those with the same record key, metric and unit. A measure is a column of numbers that ``--melt`` turns into one event for
+each cell.
+"""
 
 import asyncio
 from collections import Counter
@@ -143,7 +148,12 @@ class Importer:
         observe: Callable[[Spans, Spans], None] = lambda keys, values: None,
         notes: EventNotes | None = None,
     ) -> None:
-        """With ``order``, the events of all files are published by `publish_sorted`, and added to ``check`` before."""
+        """Prepare an import whose chunks ``preparation`` converts to events.
+
+        With ``order``, the events of all files are collected there, and only `publish_sorted` publishes them. ``check`` and
+        ``notes`` see all events as they are read, to stop the import or to warn. ``observe`` gets the keys and values of each
+        published batch.
+        """
         self._check = check
         self._notes = notes
         self._order = order

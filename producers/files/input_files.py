@@ -237,7 +237,7 @@ def _open_argument(path: Path) -> InputFile:
 
 
 def _read_standard_input() -> InputFile:
-    """Return a copy, because an import reads a file several times, and some formats from their end."""
+    """Copy standard input to a temporary file, because an import reads a file several times, and some formats from the end."""
     if sys.stdin is None or sys.stdin.isatty():
         raise ImportFileError(
             "nothing is piped into standard input", hint="pipe the data into the command, or name a file"
@@ -269,6 +269,7 @@ def _files_in_folder(folder: Path) -> list[InputFile]:
 
 
 def _data_names(names: Sequence[str], container: Path) -> list[str]:
+    """Return the names of the files that may hold data. Refuse a Delta, Hudi or Iceberg table."""
     if any(map(_TABLE_LOG.search, names)):
         raise ImportFileError(
             f"{container} is a Delta, Hudi or Iceberg table, whose files also hold deleted and replaced rows",
@@ -328,7 +329,7 @@ def _zip_members(file: InputFile) -> Iterator[_Member]:
 
 
 class _StrictTarInfo(tarfile.TarInfo):
-    """By itself, tarfile takes a missing or damaged header of a member for the end of the archive."""
+    """Raises an error for a missing or damaged header of a member, which tarfile would take for the end of the archive."""
 
     @classmethod
     def fromtarfile(cls, archive: tarfile.TarFile) -> Self:

@@ -1,4 +1,8 @@
-"""Reads the objects of a JSON file, whether they are one per line, in an array or one after the other."""
+"""Reads the objects of a JSON file for an import, whether they are one per line, in an array or one after the other.
+
+A fast parser reads all numbers with a fraction as doubles. If a column needs their exact digits or spelling, the affected records
+are parsed again. Typed values such as MongoDB's ``{"$numberInt": "1"}`` are unwrapped.
+"""
 
 import json
 import re
@@ -87,6 +91,7 @@ class JsonRecords:
         )
 
     def _restore_digits(self, record: Record, raw: bytes, exactness: Exactness) -> Any:
+        """Return a record, parsed again from its text if a double may have changed the digits or spelling of a number."""
         changed_number = _LONG_NUMBER if exactness == "digits" else _WRITTEN_NUMBER
         if not changed_number.search(raw):
             return record

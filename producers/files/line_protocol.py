@@ -1,4 +1,8 @@
-"""Reads InfluxDB's line protocol. Points become the same events as at the gateway, so history and live data match."""
+"""Reads files in InfluxDB's line protocol for an import.
+
+Each line is a point: a measurement with tags, fields and a time. Points become the same events as at the gateway, so history and
+live data match.
+"""
 
 import re
 from bisect import bisect_right
@@ -20,7 +24,7 @@ from fluvial.producers.gateway.notices import shorten
 
 # `influx_inspect export` writes these statements before the points.
 _STATEMENT = re.compile(rb"(?m)^CREATE (?:DATABASE|RETENTION POLICY) [^\n]*")
-# A file may have one time in all its lines.
+# Lines with the same time are parsed together, up to this size. A file may have one time in all its lines.
 _MAX_HELD_BYTES = 1 << 20
 _NANOSECONDS = (10**9, 10**6, 10**3, 1)
 
@@ -45,7 +49,7 @@ def read_line_protocol(
     """Yield a table's row for each point, as ``rows`` builds it; without that, a sensor reading for each numeric field."""
     blocks = TextBlockReader(file, size, encoding)
     rest, lines_before = b"", 0
-    for block in blocks:  # each waits for the next, so that the last one stays whole
+    for block in blocks:  # a block is parsed when the next one arrives, so that the last block is not split
         text, rest = _split_before_last_time(rest)
         rest += block
         if text:
@@ -61,7 +65,7 @@ def read_line_protocol(
 
 
 def _split_before_last_time(content: bytes) -> tuple[bytes, bytes]:
-    """Return whole lines, and the rest. That has the lines with the last time, whose further parts may follow."""
+    """Split a text before the lines with its last time, because further fields of their rows may follow in the next block."""
     end = content.rfind(b"\n") + 1
     ending = content[content.rfind(b" ", 0, end) : end]
     start = end

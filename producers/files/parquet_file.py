@@ -1,4 +1,9 @@
-"""Reads Parquet and Arrow files in batches. Dotted paths address fields in structs and in lists of structs."""
+"""Reads Parquet and Arrow files in batches. Dotted paths address fields in structs and in lists of structs.
+
+`ParquetFile` is the reader that an import usually gets: it yields chunks, which are batches of rows, with only the requested
+columns. For Arrow files and for ``--explode``, rows become Python records instead. A melted column is one that ``--melt`` turns
+into readings, one for each of its numbers.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -104,6 +109,7 @@ class ParquetFile:
             yield truncated_chunk(columns, row + 1, f"the file is damaged from here on: {e}", size)
 
     def _expanded(self, m: MeltedColumn) -> list[MeltedColumn]:
+        """Return the columns for one ``--melt`` item. A wildcard stands for all numbers below its prefix."""
         if not m.every_leaf:
             return [m]
         named = [(m.leaf(name), name) for name, kind in self._columns.items() if _is_number(kind) or m.quoted.get(name)]
@@ -242,6 +248,7 @@ def _prefixes(column: str) -> Iterator[str]:
 
 
 def _leaves(fields: Sequence[pa.Field] | pa.Schema | pa.StructType) -> Iterator[tuple[str, pa.DataType]]:
+    """Yield the dotted path and the type of each field, including structs and their members."""
     for f in fields:
         yield f.name, f.type
         if pa.types.is_struct(_item(f.type)):

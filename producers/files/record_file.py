@@ -1,4 +1,9 @@
-"""Turns nested records, such as those of JSON and Avro files, into chunks of columns that dotted paths address."""
+"""Turns nested records, such as those of JSON and Avro files, into chunks of columns that dotted paths address.
+
+The reader of a format yields a `RecordBatch` at a time, and `RecordFile` gives an import the same interface to them as to a CSV
+file. A leaf is a number or text at the end of a path. A melted column, or measure, is one that ``--melt`` turns into readings,
+one for each of its numbers. To explode a list means to make a row of each of its items.
+"""
 
 import json
 from collections.abc import Callable, Iterator, Sequence
@@ -80,13 +85,13 @@ class RecordFile:
     items. A key that contains dots has precedence. Records without the path are null there.
     """
 
-    #: Whether a record says nothing about the columns that it lacks.
+    #: Whether records are only parts of rows, as in line protocol: a record says nothing about the columns that it lacks.
     has_parts = False
 
     def __init__(
         self, file: InputFile, read: ReadRecords, notes: Sequence[str] = (), exploded: Sequence[str] = ()
     ) -> None:
-        """``notes`` are the findings. ``exploded`` has the values of --explode, outer lists first."""
+        """``notes`` tell the user about the format. ``exploded`` has the values of --explode, outer lists first."""
         self.file = file
         self._read = read
         self._notes = tuple(notes)
@@ -174,7 +179,7 @@ class RecordFile:
             yield from batch.records
 
     def chunks(self, columns: Sequence[str], melted: Sequence[MeltedColumn]) -> Iterator[Chunk]:
-        """Read the file from its start. The measures of ``every_leaf`` are those in the chunk, sorted by name."""
+        """Read the file from its start. A wildcard of ``--melt`` yields the measures that each chunk has, sorted by name."""
         # A name without dots is a key of the record. Only paths must be resolved first.
         self.missing([c for c in (*columns, *(m.column for m in melted)) if "." in c])
         for batch in self._batches(BLOCK_BYTES):
@@ -275,9 +280,9 @@ def _leaf_measures(rows: list[dict[str, float | str]], m: MeltedColumn) -> list[
 
 
 def _numeric(cells: list[float | str | None], quoted: bool | None) -> pa.Array:
-    """Return the numbers of a leaf, with its texts if they are ``quoted`` numbers.
+    """Return the numbers of a leaf, including its texts if ``quoted`` says that they are numbers in quotes.
 
-    None means that the leaf is new: each text is then checked by itself.
+    ``quoted`` is None for a leaf that was not in the sample. Each text is then checked by itself.
     """
     try:
         return pa.array(cells, pa.float64())

@@ -1,4 +1,8 @@
-"""Collects the rejected lines of an import with their reasons, writes them to a file, and counts them."""
+"""Records why rows are invalid, and writes and counts the rejected lines of an import.
+
+All conversions of values, also those of the gateway and the copier, mark invalid rows in an `InvalidRows` instead of raising an
+error, so that the other rows of a batch go on.
+"""
 
 import json
 from collections import Counter
@@ -33,7 +37,7 @@ class InvalidRow:
     Attributes:
         reason: the explanation for people.
         hint: an import option that helps.
-        kind: see `RejectedLine`.
+        kind: the name under which the row is counted, if its reason quotes a value.
         cause: the explanation for programs.
         field: the name of the invalid field, if it is known.
     """
@@ -73,7 +77,7 @@ class InvalidRows:
         self._rows: list[InvalidRow] = []
 
     def mark(self, bad: Mask, reason: str, hint: str = "", kind: str = "", cause: Cause = Cause.OTHER) -> None:
-        """Mark rows as invalid. Rows that are already marked keep their reason. See `InvalidRow`."""
+        """Mark rows as invalid. Rows that are already marked keep their reason. The arguments form an `InvalidRow`."""
         if np.count_nonzero(bad) and (fresh := bad & (self._code < 0)).any():
             self._code[fresh] = len(self._rows)
             self._rows.append(InvalidRow(reason, hint, kind, cause))
@@ -89,13 +93,13 @@ class InvalidRows:
             self._rows.append(fault)
 
     def mark_from(self, part: "InvalidRows", rows: I64) -> None:
-        """Mark the invalid rows of a part, which has these ``rows``."""
+        """Copy the marks of a subset. ``rows`` has the position here of each row of ``part``."""
         for position in part.bad_rows().tolist():
             self.mark_as(int(rows[position]), part.row(position))
 
     @contextmanager
     def of_field(self, name: str) -> Iterator[None]:
-        """Attribute the rows that a block marks to a field."""
+        """Attribute the rows that are marked inside the ``with`` block to a field."""
         first = len(self._rows)
         yield
         self._rows[first:] = [replace(fault, field=name) for fault in self._rows[first:]]

@@ -1,4 +1,8 @@
-"""Reads SenML packs in JSON. Records become the same readings as at the gateway, so history and live data match."""
+"""Reads SenML (RFC 8428) in JSON for an import. Records become the same readings as at the gateway.
+
+A pack is an array of records, each with one measured value. Base values, such as the base name ``bn`` and the base time ``bt``,
+apply to all later records of their pack.
+"""
 
 import json
 from collections.abc import Iterator

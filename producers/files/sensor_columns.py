@@ -1,4 +1,8 @@
-"""Reads tables that have a group of columns for each sensor, such as "hall temp", "hall hum" and "cellar temp"."""
+"""Reads tables that have a group of columns for each sensor, such as "hall temp", "hall hum" and "cellar temp".
+
+For the option ``--sensor-columns``, `SensorColumns` wraps the reader of a file and yields one row for each line and sensor. A
+measure, or melted column, is a column of numbers that ``--melt`` turns into readings.
+"""
 
 import re
 from collections.abc import Iterator, Sequence

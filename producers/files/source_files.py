@@ -1,4 +1,8 @@
-"""Defines what all file readers offer: they read a file in chunks of rows, with only the requested columns."""
+"""The interface of an import's file readers: they read a file in chunks of rows, with only the requested columns.
+
+A column of nested records is a dotted path such as ``a.b``, and a leaf is a number or text at the end of a path. A measure is a
+column of numbers that the option ``--melt`` turns into readings: one event for each cell, whose metric names the column.
+"""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -27,11 +31,15 @@ class ImportFileError(FluvialError):
 
 @dataclass(frozen=True, slots=True)
 class MeltedColumn:
-    """A measure column and the metric of its readings.
+    """One item of ``--melt``: a measure column and the metric of its readings, or a wildcard.
 
-    With ``every_leaf``, it means all numbers below ``column`` ('' for the top level), except the paths in ``without``.
-    Their metrics are the paths below ``column``. ``quoted`` has the paths of texts, and whether these are numbers.
-    ``unit`` follows each number of the column; with ``every_leaf``, ``leaf_units`` has these units by path.
+    Attributes:
+        every_leaf: whether it is a wildcard for all numbers below ``column`` ('' for the top level). Their metrics are their
+            paths below ``column``.
+        without: the paths that the wildcard leaves out.
+        quoted: for each path with texts, whether these are numbers.
+        unit: the unit that follows each number of the column.
+        leaf_units: for a wildcard, these units by path.
     """
 
     metric: str
@@ -58,7 +66,7 @@ class LeafColumns:
 
 @dataclass(frozen=True, slots=True)
 class MeasureColumn:
-    """The cells of one measure column. ``sparse``: a missing cell is absent and does not count as null."""
+    """The cells of one measure column. If it is ``sparse``, records may lack it, and such cells are not counted as null."""
 
     metric: str
     cells: pa.Array
@@ -69,15 +77,21 @@ class MeasureColumn:
 class Chunk:
     """n rows of a file.
 
-    ``columns`` has an array of n cells for each requested column that the file has; ``melted`` has n cells per measure.
-    ``line`` has line numbers from 1 (row numbers in Parquet). ``rejected`` are lines that are not rows. ``raw(i)`` is
-    the original text of row i. ``lines`` is the number of lines read, without blank ones; ``position`` is the number of
-    bytes read from the file so far. ``originals`` returns the cells of a column of records as they were parsed: in an
-    array, all objects have the same keys, and integers among other numbers are doubles. ``list_paths`` returns the paths
-    at which these records have values, except at and below the given ones; it is None where all rows have the same columns.
-    So is ``find_absent``, which returns the records that lack a column, unlike those in which it is null.
-    ``is_csv`` says that binary cells are texts that have not been decoded. ``error_texts`` are cells that stand for a
-    failure and not for a value, such as #REF! in a spreadsheet.
+    Attributes:
+        columns: n cells for each requested column that the file has.
+        melted: n cells for each measure.
+        line: the line number of each row, from 1; in Parquet its row number.
+        rejected: the lines that could not be read as rows.
+        raw: returns the original text of a row.
+        lines: the number of lines read, without blank ones.
+        position: the number of bytes read from the file so far.
+        originals: for each column of nested records, returns its values as they were parsed. An Arrow array changes them: all its
+            objects have the same keys, and integers among other numbers are doubles.
+        list_paths: returns the paths at which records have values, except at and below the given ones. None if all rows have the
+            same columns.
+        find_absent: returns which records lack a column, as opposed to having null there. None if all rows have the same columns.
+        is_csv: whether binary cells are texts that have not been decoded.
+        error_texts: cells that stand for a failure and not for a value, such as #REF! in a spreadsheet.
     """
 
     columns: Mapping[str, pa.Array]
@@ -98,7 +112,7 @@ class Chunk:
 
 
 class SourceFile(Protocol):
-    """A file of one format."""
+    """The reader of one file, in any format."""
 
     @property
     def file(self) -> "InputFile":
@@ -142,7 +156,7 @@ class SourceFile(Protocol):
         ...
 
     def chunks(self, columns: Sequence[str], melted: Sequence[MeltedColumn]) -> Iterator[Chunk]:
-        """Read the file from its start."""
+        """Read the file from its start, and yield chunks with the cells of these columns and measures."""
         ...
 
 

@@ -1,4 +1,7 @@
-"""Reads a sheet of a spreadsheet as CSV text, so that its header, units, dates and numbers follow the same rules."""
+"""Reads a sheet of a spreadsheet, or a table of an HTML page, for an import.
+
+The rows are written as CSV text and passed to the CSV reader, so that header, units, dates and numbers follow the same rules.
+"""
 
 import csv
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,8 +34,8 @@ def open_spreadsheet(
 ) -> CsvFile:
     """Open one sheet; without a name, the first visible one with several rows and columns.
 
-    Line numbers are row numbers, as long as no cell has several lines. ``decimal`` is that of numbers in texts: numbers
-    are written alike, so that the import reads both correctly.
+    Line numbers are row numbers, as long as no cell has several lines. ``decimal`` is the decimal separator of
+    numbers in text cells. Numeric cells are written with it too, so that the import reads both correctly.
 
     Raises:
         ImportFileError: the file cannot be read, or has no such sheet; or several sheets have the same columns.
@@ -163,7 +166,7 @@ class _TableParser(HTMLParser):
 
 
 class _SheetBlocks:
-    """The rows of a sheet as blocks of CSV text, like those of a `TextBlockReader`."""
+    """Yields the rows of a sheet as blocks of CSV text. ``position`` estimates how many bytes of the file have been read."""
 
     def __init__(
         self, rows: Callable[[], Iterable[Sequence[Any]]], height: int, size: int, file_size: int, decimal: str

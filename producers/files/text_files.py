@@ -1,4 +1,4 @@
-"""Converts text files to UTF-8, block by block.
+"""Reads the text files of an import as UTF-8, block by block, and suggests encodings for a file that is not Unicode.
 
 A file is Unicode unless the user names its encoding. Code pages are never guessed, because a wrong guess changes keys silently.
 """

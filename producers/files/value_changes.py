@@ -1,5 +1,8 @@
 """Finds valid cells whose value in a SQL column may not mean what the file means: 007 as a number, or NULL as a text.
 
+An import warns about these, and `fluvial infer` uses the same tests to choose types. Here, a change is such a difference between
+a cell and its stored value.
+
 Each search begins with a cheap test of the whole column, so that ordinary data cost next to nothing.
 """
 
@@ -45,7 +48,7 @@ class ValueChange:
 
 
 def find_change(field: EventField, cells: pa.Array, column: Column) -> ValueChange | None:
-    """Return a change between some cells and the column that they have become."""
+    """Return the first kind of change that is found between some cells and the column that they have become, or None."""
     is_stored = ~is_null(column)
     for is_changed, effect, hint in _list_changes(field, cells, column):
         if len(rows := np.flatnonzero(is_changed & is_stored)):
@@ -58,6 +61,7 @@ def find_change(field: EventField, cells: pa.Array, column: Column) -> ValueChan
 
 
 def _list_changes(field: EventField, cells: pa.Array, column: Column) -> Iterator[tuple[Mask, str, str]]:
+    """Yield for each possible change which rows have it, its effect, and a hint."""
     assert field.sql_type is not None
     if field.is_number:
         yield from _list_number_changes(field, decoded_array(cells), column)

@@ -1,4 +1,9 @@
-"""Converts cells whose value depends on how the file has written them: numbers of JSON as texts, and bytes in CSV."""
+"""Converts cells whose value depends on how the file has written them: numbers of JSON as texts, and bytes in CSV.
+
+A parsed 1.10 is the double 1.1, but a text column must get "1.10". So such cells are read again from the originals of their chunk
+(a batch of a file's rows), in which a `WrittenNumber` remembers its text. The module also rejects the error cells of
+spreadsheets.
+"""
 
 import re
 from collections.abc import Collection, Sequence
@@ -73,7 +78,7 @@ def _decode_bytea(cell: bytes | None) -> bytes | None:
 
 
 def _repairs_ids(field: EventField, plan: ImportPlan) -> bool:
-    """Whether 41.0 is taken for the id 41, as pandas writes it. The other ways into a table store "41.0"."""
+    """Whether 41.0 is taken for the id 41, as pandas writes it. Other producers would store "41.0" in a table."""
     if plan.table is None:
         return True
     is_key = field.name in (*plan.table.record_key, *plan.table.primary_key)

@@ -1,4 +1,6 @@
-"""Authentication by Authorization headers: API keys and, if configured, JWTs.
+"""Authenticates the gateway's clients by their Authorization header: with API keys and, if configured, JWTs.
+
+The result is a `Grant`, which names the client and says to which topics, and with which prefix of record keys, it may publish.
 
 The public keys of a JWT issuer come from a PEM file, or from a JSON Web Key Set (RFC 7517) in a file or at a URL. Issuers
 replace their keys regularly. So a file is read again when it changes, and a URL every few minutes.
@@ -191,6 +193,7 @@ def authenticator(settings: GatewaySettings, key_digest: str | None = None) -> C
 
 
 def _token_check(settings: GatewaySettings) -> Callable[[str], Grant | None] | None:
+    """Return the function that verifies a JWT, or None if JWTs are not configured."""
     given = (settings.jwt_public_key, settings.jwt_issuer, settings.jwt_audience)
     if not any(given):
         return None
@@ -218,7 +221,7 @@ def _token_check(settings: GatewaySettings) -> Callable[[str], Grant | None] | N
 
 
 def _grant(claims: dict[str, Any]) -> Grant | None:
-    """The claims ``topics`` (a list, required) and ``prefix`` define what the client may publish."""
+    """Return what a token allows by its claims ``topics`` (a list, required) and ``prefix``; None if they are invalid."""
     topics, prefix = claims.get("topics"), claims.get("prefix", "")
     if not isinstance(topics, list) or not topics or not isinstance(prefix, str):
         return None

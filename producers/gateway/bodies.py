@@ -1,4 +1,12 @@
-"""HTTP bodies → events: JSON, NDJSON, Avro, CloudEvents and SenML, decompressed up to a limit; and errors → responses."""
+"""Reads and parses the bodies of the gateway's HTTP requests, and turns the errors of their handlers into responses.
+
+A body is decompressed up to a limit, and may be JSON, NDJSON, Avro, CloudEvents, Azure Event Grid or SenML. Parsing returns the
+number of events and a check: a function that validates and encodes them. The ingest service calls it only after it has admitted
+the batch, that is, found it within its limits. The check gets the topic's validator, the time in epoch ms, and the prefix that
+the sender's record keys must have.
+
+``grow`` reserves further bytes of the gateway's memory for a request, and rejects the request if there are none left.
+"""
 
 import asyncio
 import base64
@@ -39,6 +47,7 @@ log = logging.getLogger(__name__)
 
 
 ParsedBody = tuple[int, BatchCheck]
+# The first bytes of Avro's single-object encoding.
 SINGLE_OBJECT = b"\xc3\x01"
 INPUT_BYTES = 4096
 MAX_GZIP_MEMBERS = 10_000
@@ -177,7 +186,7 @@ def parsed_objects(objects: list[Any]) -> ParsedBody:
 
 
 def parsed_placed_objects(placed: Sequence[tuple[int, Any]]) -> ParsedBody:
-    """The same for events that each come with the index under which the sender knows them."""
+    """Return the number of some events and their check. Each event comes after the index under which the sender knows it."""
     return len(placed), EventList([event for _, event in placed], positions=[index for index, _ in placed])
 
 
@@ -245,7 +254,7 @@ def _event_data(event: Any) -> Any:
 
 
 def _with_origin(data: Any, source: Any, event_id: Any) -> Any:
-    """Services that deliver such events repeat them without an idempotency key, but with the same id."""
+    """Attach an event's source and id, by which tables recognise a retry. Such senders give no idempotency key."""
     if isinstance(data, dict) and event_id:
         data = DeviceEvent(data)
         data.origin = source, event_id
@@ -253,7 +262,7 @@ def _with_origin(data: Any, source: Any, event_id: Any) -> Any:
 
 
 def parse_event_grid(body: bytes) -> ParsedBody:
-    """A list in Azure's Event Grid schema: the data of each item is an event of the topic."""
+    """Parse a list in Azure's Event Grid schema: the data of each item is an event of the topic."""
     value = parse_event_json(body)
     if not isinstance(value, list):
         raise BatchRejectedError("invalid", "not a list of Event Grid events", hint="choose the Event Grid schema")

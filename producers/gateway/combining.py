@@ -1,7 +1,9 @@
-"""Checks the events of concurrent small requests as one batch, and gives each request its own part of the result.
+"""Validates the events of concurrent small requests as one batch, and gives each request its own part of the result.
 
-A check costs about as much for one event as for a hundred. So after each check, requests are collected for a moment.
-A request that finds the gateway idle does not wait.
+A check, which validates and encodes events, costs about as much for one event as for a hundred. So after each check, the gateway
+collects requests for a moment. A request that finds the gateway idle does not wait.
+
+A ``prefix`` is what the record keys of a sender must begin with. The notes of records are the headers that they will get.
 """
 
 import asyncio
@@ -19,14 +21,14 @@ COLLECT_SECONDS = 0.01
 # The event loop checks so many events in a few milliseconds.
 MAX_COMBINED_EVENTS = 1_000
 
-# Gets the events of any number of requests, and the time in epoch ms.
+# Validates a batch. It gets the events of any number of requests, and the time in epoch ms.
 ValidateItems = Callable[[EventValidator, Sequence[Any], int, KeyPrefix], ValidatedBatch]
 
 
 def validate_objects(
     validator: EventValidator, objects: Sequence[Any], now_ms: int, prefix: KeyPrefix
 ) -> ValidatedBatch:
-    """See `EventValidator.from_objects`."""
+    """Validate events that are parsed JSON values."""
     return validator.from_objects(objects, now_ms, prefix=prefix)
 
 
@@ -47,17 +49,17 @@ class EventList:
         return replace(checked, rejected=tuple(self.locate(event, event.index) for event in checked.rejected))
 
     def locate(self, event: RejectedEvent, item: int) -> RejectedEvent:
-        """Return the rejection of one item for the sender."""
+        """Return the rejection of an item with the index under which the sender knows that item."""
         return replace(event, index=item if self.positions is None else self.positions[item])
 
 
-# The records of the valid events of a request with their notes, and the other events.
+# The records of the valid events of a request with their notes, and its rejected events.
 CheckedEvents = tuple[RecordContents, RecordNotes, tuple[RejectedEvent, ...]]
 _Request = tuple[EventList, str, "asyncio.Future[CheckedEvents | None]"]
 
 
 class RequestCombiner:
-    """Belongs to one event loop."""
+    """Collects small requests, and checks those with the same topic and format together. Belongs to one event loop."""
 
     def __init__(self, clock_ms: Callable[[], int]) -> None:
         self._clock_ms = clock_ms

@@ -1,7 +1,12 @@
-"""The times and the order of live messages, whose devices may have no clock, a wrong one or a coarse one. No I/O.
+"""Gives times and sequence numbers to the events of devices that have no clock, a wrong one or a coarse one. No I/O.
 
-`EventValidator` has the rule for implausible times. It rejects them, which suits senders that get a response and may send old
-events. A device that reports over MQTT or through a payload mapping gets no response, and has just measured what it reports.
+The gateway's validation rejects implausible times, which suits senders that get a response and may send old events. A live
+message is different: its device reports over MQTT or through a payload mapping, gets no response, and has just measured what it
+reports. So the time of receipt replaces a missing or implausible time.
+
+A series is what successive events are about, such as one metric of one sensor. Different events of a series at the same time must
+not look like duplicates, so they get different microseconds, sequence numbers or retry ids. The ``origin`` of an event is the
+series and time from which its retry id is computed.
 """
 
 import time
@@ -27,7 +32,10 @@ MAX_CONTENTS = 16
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """How a message has arrived. ``source`` names its route or mapping in the log. A broker flags what it ``is_repeating``."""
+    """How a message has arrived. ``source`` names its route or mapping in the log.
+
+    ``is_repeating`` is the flag with which an MQTT broker marks a message that it sends again.
+    """
 
     time_ms: int
     source: str
@@ -79,7 +87,7 @@ class LiveMessages:
     def __init__(self, warnings: HourlyWarnings) -> None:
         self._warnings = warnings
         self.times_replaced = 0
-        # They begin with the time, so that they also ascend across restarts.
+        # Sequence numbers begin at the current time, so that they also ascend across restarts.
         self._numbers = count(time.time_ns())
         # Of each series: its last time, and the sequence numbers of its contents at that time, the newest last.
         self._recent: dict[int, tuple[Any, dict[int, int | None]]] = {}
@@ -113,7 +121,7 @@ class LiveMessages:
         self._set_time_of_receipt(timeless_events, validator, receipt)
 
     def _set_time_of_receipt(self, events: list[DeviceEvent], validator: EventValidator, receipt: Receipt) -> None:
-        """Several may arrive in one millisecond, which must not make them duplicates."""
+        """Give events the time of receipt. Several may arrive in one millisecond, which must not make them duplicates."""
         if not events:
             return
         first_us = validator.receipt_times.take(receipt.time_ms, len(events))
@@ -128,7 +136,7 @@ class LiveMessages:
                 _supply(event, SEQUENCE, next(self._numbers))
 
     def _number_equal_times(self, event: DeviceEvent, validator: EventValidator, receipt: Receipt) -> None:
-        """Give a new content at the last time of its series a greater sequence. A repetition stays a duplicate."""
+        """Give an event a greater ``sequence`` if its series has had other values at this time. A repeat stays a duplicate."""
         series = hash((validator.topic, repr(event.get(validator.key)), repr(event.get(METRIC))))
         own_time, content = event[validator.time_field], hash(repr(event))
         last_time, numbers = self._recent.get(series) or self._older.get(series) or (None, {})

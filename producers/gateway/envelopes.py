@@ -1,7 +1,7 @@
 """Tells the envelope of a batch, ``{"events": […]}``, from an event that has a field ``events``. Pure.
 
-Both may have further fields, so the columns of the table decide. Where they cannot, the sender is asked: a wrong guess would
-acknowledge values that are not stored.
+Both may have further fields, so the columns of the table decide. Where they cannot, the request is rejected: a wrong guess
+would acknowledge values that are not stored.
 """
 
 from collections.abc import Mapping, Sequence, Set
@@ -21,7 +21,7 @@ def unwrap_events(value: Any, fields: Sequence[EventField]) -> list[Any]:
     """Return the events of a JSON value for a table with these fields: it is one, a list, or an envelope.
 
     Raises:
-        AmbiguousEnvelopeError: see there.
+        AmbiguousEnvelopeError: both the object and the items of its list have values of columns.
     """
     if isinstance(value, list):
         return value
@@ -55,7 +55,7 @@ def is_plain_envelope(value: Any, fields: Sequence[EventField]) -> bool:
 
 
 def report_envelope_fields(value: Any, events: list[Any], drop: ReportDropped) -> None:
-    """Name the further fields of a JSON value, if it is the envelope of these events."""
+    """If a JSON value is the envelope of these events, pass the names of its other fields, which are not stored, to ``drop``."""
     if isinstance(value, dict) and events is value.get(EVENTS) and len(value) > 1:
         drop(value.keys() - {EVENTS})
 

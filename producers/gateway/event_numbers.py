@@ -1,4 +1,7 @@
-"""Reads the header with which a sender numbers its events, so that it may send them again in other batches."""
+"""Reads the header with which a sender numbers its events, so that it may send them again in other batches.
+
+The gateway computes each event's retry id from the sender's name and the event's number, so a table recognises the repetition.
+"""
 
 import re
 from dataclasses import dataclass
@@ -21,7 +24,7 @@ class EventNumbers:
 
 
 def parse_event_numbers(header: str, max_count: int) -> EventNumbers:
-    """Read the name of a source, a base, and inclusive ranges of what to add to that.
+    """Parse ``SOURCE; BASE; RANGES``. The numbers are the base plus each value of the inclusive ranges, as in `EXAMPLE`.
 
     Raises:
         ValueError: the header has another form.

@@ -1,6 +1,8 @@
 """The gateway's gRPC service `fluvial.v1.Ingest`, with health checks and reflection.
 
-Calls without a valid key are rejected before a byte of a batch is read.
+`Publish` takes one batch of events, and `Stream` many. A batch has sensor readings or posts as Protobuf messages, or Avro for any
+topic. It is passed to the `IngestService`, which validates it and publishes it to Kafka. Calls without a valid API key or token
+are rejected before a byte of a batch is read. A `Grant` says what that key may publish.
 """
 
 import asyncio
@@ -246,6 +248,7 @@ def _event_count(request: Any) -> int:
 
 
 def _batch_check(request: Any) -> tuple[int, BatchCheck]:
+    """Return the number of events in a request, and the function that validates and encodes them."""
     kind = request.WhichOneof("events")
     if kind is None:
         raise BatchRejectedError("invalid", "the batch has no events", hint="set readings, posts or avro")
@@ -266,6 +269,7 @@ def _batch_check(request: Any) -> tuple[int, BatchCheck]:
 def _validate_typed(
     kind: str, validator: EventValidator, events: Sequence[Any], now_ms: int, prefix: KeyPrefix
 ) -> ValidatedBatch:
+    """Validate the Protobuf messages of a batch, whose ``kind`` is "readings" or "posts"."""
     if validator.event != EVENT_TYPES[kind]:
         raise BatchRejectedError(
             "invalid", f"{validator.topic} accepts {validator.event}, not {kind}", hint="see its schema"

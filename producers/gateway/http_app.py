@@ -1,4 +1,8 @@
-"""The gateway's HTTP application: events, health and metrics; problem details (RFC 9457) and idempotency keys.
+"""The gateway's HTTP application, with the routes for events, InfluxDB's write API, health, metrics and API descriptions.
+
+A request with events is authenticated, which yields a `Grant`: what its key may publish. Its body is parsed by its content type,
+or by the payload mapping that it names, which describes a device's own JSON. The `IngestService` then validates the events and
+publishes them, only once for each idempotency key. Errors are answered with problem details (RFC 9457).
 
 Services that post events to a URL, such as AWS IoT rules, Azure Event Grid and CloudEvents senders, first send a confirmation
 request without an API key. The response only confirms that this gateway expects events; the events themselves need a key.
@@ -207,7 +211,7 @@ def http_app(
             raise BatchRejectedError("invalid", "unknown mapping", hint=f"use one of {', '.join(mappings or ())}")
         topic, now_ms = request.path_params["topic"], ingest.clock_ms()
         validator = ingest.topics.get(topic)
-        if validator is None or not grant.may_publish(topic):  # `submit` says so
+        if validator is None or not grant.may_publish(topic):  # `submit` rejects the request with the reason
             return parsed_objects([])
         names = {SENSOR_ID, *(field.name for field in validator.fields)}
         levels = {key: text for key, text in request.query_params.items() if key in names or mapping.uses(key)}

@@ -1,13 +1,15 @@
-"""The responses to requests with an idempotency key, each kept for at least ten minutes. No clock of its own, and no I/O.
+"""Stores the gateway's responses to requests with an idempotency key, each for at least ten minutes. No I/O.
 
-Tables recognise a retry by themselves; see `record_notes`. This store keeps it out of the topic, for its other readers.
+Tables recognise a retry by the retry ids in its records' headers. This store also keeps the retry out of the topic, for the sake
+of the topic's other readers.
 
 Nothing is evicted early: that would publish a retry twice. Instead, memory is reserved before a batch is published, and a sender
 whose share is used up is refused. The share is a dynamic threshold, as in the shared buffers of network switches: a sender may
 use up to a multiple of the memory that is still free. So whoever uses most is refused first, and some always remains for others.
 
 10,000 requests a second are six million responses. Python objects would take more than a gigabyte, so the usual response is an
-entry of 20 bytes in a byte string. The responses of one minute are a generation, which is dropped as a whole.
+entry of 20 bytes in a byte string. The responses of one minute are a generation, which is dropped as a whole. (That is
+unrelated to the generation of a view's rows.)
 """
 
 import json
@@ -60,7 +62,7 @@ class RequestId:
         return RequestId(f"{self.key}\n{name}", self.checksum)
 
     def list_retry_ids(self, sender: str, indexes: I64) -> list[bytes]:
-        """Return the retry ids of some of its events."""
+        """Return the retry ids of the request's events at some indexes."""
         if self.event_numbers is None:
             return list_retry_ids(hash_origin(sender, self.key, self.checksum), indexes)
         return list_retry_ids(hash_origin(self.event_numbers.source), self.event_numbers.numbers[indexes])
@@ -83,7 +85,7 @@ RecordContents = KeysAndValues | list[Record]
 
 @dataclass(slots=True)
 class Records:
-    """Records to publish."""
+    """Records to publish: their keys and values, and for each header its value in each record."""
 
     contents: RecordContents
     headers: HeaderColumns
@@ -107,8 +109,8 @@ class StoredResponse:
     """The response to a request.
 
     Attributes:
-        checksum: see `RequestId`.
-        rejections: see `compress_rejections`.
+        checksum: the CRC-32 of the request's content.
+        rejections: the rejected events as compressed JSON; empty for none.
         unacknowledged: after a partial failure, the records that a retry has to publish before it gets this response.
     """
 
@@ -119,7 +121,7 @@ class StoredResponse:
 
     @property
     def has_details(self) -> bool:
-        """Whether an entry cannot hold it."""
+        """Whether it has rejections or unacknowledged records, which do not fit into the entry of 20 bytes."""
         return bool(self.rejections) or self.unacknowledged is not None
 
     @property

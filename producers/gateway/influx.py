@@ -1,6 +1,8 @@
 """The write API of InfluxDB 1 and 2, so that Telegraf and InfluxDB clients can write to the gateway.
 
-Clients authenticate with an API key as the token or password. `line_protocol` converts their points.
+Clients authenticate with an API key as the token or password. A body is in line protocol, where each line is a point: a
+measurement with tags, fields and a time. The request's bucket (its database in version 1) or the point's measurement chooses the
+topic. `line_protocol` converts the points to events, which the `IngestService` validates and publishes.
 """
 
 import asyncio
@@ -144,6 +146,7 @@ async def _store(ingest: IngestService, request: Request, grant: Grant, body: by
 
 
 def _convert_points(unit_ns: int, now_ms: int, points: Sequence[ParsedLine], validator: EventValidator) -> BatchCheck:
+    """Convert points to events, and return the function that validates these."""
     drop = validator.dropped_fields.add
     if takes_points_as_readings(validator.rows):
         readings = to_readings(points, unit_ns, now_ms, drop)
@@ -168,7 +171,7 @@ def _check_later(
 def _parts(
     points: Sequence[ParsedLine], validator: EventValidator, max_events: int
 ) -> Iterator[tuple[Sequence[ParsedLine], int]]:
-    """Yield consecutive points with their most events, which is at most ``max_events`` unless one point has more."""
+    """Yield consecutive points, and the most events that they can become: up to ``max_events``, unless one point has more."""
     has_event_per_field = takes_points_as_readings(validator.rows)
     start = events = 0
     for position, point in enumerate(points):
@@ -185,8 +188,8 @@ def _choose_topics(
 ) -> tuple[Mapping[str, Sequence[ParsedLine]], list[tuple[int, str]]]:
     """Return the points of each topic, and the line and reason of those that have none.
 
-    All go to the topic that the bucket names, or else to the one of sensor readings. If the key has neither, each goes to the
-    table that its measurement names.
+    All points go to the topic that the bucket names, or else to the topic of sensor readings. If the API key may publish to
+    neither, each point goes to the table that its measurement names.
     """
     readings = [name for name, validator in topics.items() if validator.event == READING]
     candidates = [bucket] if bucket is not None and bucket in topics else []

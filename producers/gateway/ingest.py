@@ -1,4 +1,8 @@
-"""The ingest service: a batch is answered when Kafka has acknowledged it with acks=all, or with a reason for its rejection.
+"""The core of the gateway, which all its protocols share: it admits, validates and publishes batches of events.
+
+A batch is admitted if its sender's `Grant` (the rights of an API key or token) allows the topic, and the limits of rate and
+capacity are met. Its check, a function that the protocol supplies, then validates and encodes the events. The batch is answered
+when Kafka has acknowledged it with acks=all, or with a reason for its rejection.
 
 A batch with an idempotency key is published once. Its attempt runs in a task of its own, because Kafka may still acknowledge it
 after the sender has given up. A retry waits for that attempt, gets its stored response, or publishes the failed records.
@@ -51,13 +55,14 @@ from fluvial.producers.gateway.writer_schemas import SchemaNotCachedError
 
 RejectionKind = Literal["busy", "unavailable", "denied", "invalid", "too-large", "unknown-topic", "closing"]
 
+# Gets the topic's validator, the time in epoch ms, and the prefix that the sender's record keys must have.
 BatchCheck = Callable[[EventValidator, int, str], ValidatedBatch]
 # Batches with fewer events are checked on the event loop: a thread would cost more than it saves.
 SMALL_BATCH_EVENTS = 50
 # Up to this size, they are combined with those of other requests.
 SMALL_BATCH_BYTES = 16 << 10
-# So are those that are known to be within both of these limits. They take a few milliseconds, less than the event loop would
-# wait for the GIL among several threads.
+# Batches that are known to be within both of these limits are checked on the event loop too. They take a few milliseconds, less
+# than the event loop would wait for the GIL among several threads.
 MEDIUM_BATCH_EVENTS, MEDIUM_BATCH_BYTES = 1_000, 256 << 10
 # While a batch waits for the rate limit of a key, it checks this often whether the gateway is closing.
 MAX_SLEEP_SECONDS = 1.0
@@ -66,6 +71,7 @@ MAX_IDEMPOTENCY_KEY_LENGTH = 255
 ATTEMPT_BYTES = 8 << 10
 NOT_IN_TIME = "Kafka did not acknowledge in time"
 
+# Reserves further bytes for a request; see `MemoryBudget.reserve`.
 ReserveMore = Callable[[int], None]
 
 log = logging.getLogger(__name__)
@@ -173,7 +179,7 @@ class IngestService:
         self._publisher = publisher
         self._traces = traces
         self.topics = topics
-        #: The full names of those whose tables `fluvial apply` has removed.
+        #: The full names of the topics whose tables `fluvial apply` has removed.
         self.removed_topics: Set[str] = frozenset()
         self.max_in_flight = max_in_flight
         self.memory = MemoryBudget(max_in_flight_bytes)
@@ -252,6 +258,7 @@ class IngestService:
             raise
 
     async def _submit_once(self, batch: _Batch, request_id: RequestId) -> IngestResult:
+        """Handle a batch with an idempotency key: wait for a running attempt, replay a stored response, or start an attempt."""
         digest = self.responses.compute_digest(batch.grant.name, batch.topic, request_id.key)
         if attempt := self._attempts.get(digest):
             _require_same_content(request_id, attempt.checksum)
@@ -304,6 +311,7 @@ class IngestService:
     async def _ingest_once(
         self, batch: _Batch, digest: bytes, request_id: RequestId, validator: EventValidator
     ) -> IngestResult:
+        """Check and publish a batch with an idempotency key for the first time, with retry ids, and store its response."""
         contents, notes, rejected = await self._run_check(batch, validator)
         _require_event_numbers(request_id, len(contents) + len(rejected))
         records = Records(contents, notes.complete_headers(partial(request_id.list_retry_ids, batch.grant.name)))
@@ -314,6 +322,7 @@ class IngestService:
     async def _complete(
         self, batch: _Batch, digest: bytes, response: StoredResponse, validator: EventValidator
     ) -> IngestResult:
+        """Publish the records that an earlier attempt has failed to publish, and return that attempt's result."""
         await self._publish_and_store(batch, validator.topic, digest, response)
         return IngestResult(response.accepted, decompress_rejections(response.rejections))
 
@@ -353,6 +362,7 @@ class IngestService:
         )
 
     def _admit(self, topic: str, grant: Grant, events: int) -> EventValidator:
+        """Return the validator of a topic, or reject the batch if the sender's rights or a limit do not allow it."""
         if self.closing:
             raise BatchRejectedError(
                 "closing", "the gateway is shutting down", hint="use another gateway", retry_after_seconds=1
@@ -387,6 +397,7 @@ class IngestService:
         return validator
 
     async def _run_check(self, batch: _Batch, validator: EventValidator) -> CheckedEvents:
+        """Return the records of a batch's valid events, their headers, and the rejected events. Small batches are combined."""
         is_small = batch.events < SMALL_BATCH_EVENTS and (batch.size or 0) <= SMALL_BATCH_BYTES
         if not is_small or not isinstance(batch.check, EventList):
             await self._combiner.let_earlier_requests_pass()

@@ -1,7 +1,7 @@
-"""NDJSON → columns, without a Python object per event.
+"""The gateway's fast path for NDJSON: converts a body to columns with a compiled scanner, without a Python object per event.
 
-This is a shortcut for usual bodies, in which every line is an object whose values have the types of their fields. Other bodies
-are left to Python's parser and to `convert_column`, which also say what is wrong with them.
+It only reads usual bodies, in which every line is an object whose values have the types of their fields. For any other body, the
+caller uses Python's parser and the general conversion, which also say what is wrong.
 """
 
 from collections.abc import Sequence
@@ -53,11 +53,11 @@ class _UnusualValueError(Exception):
 
 
 class JsonLinesReader:
-    """Reads bodies of events with these fields, and with any others unless it ``is_closed``. Thread-safe."""
+    """Reads bodies of events with these fields. If it ``is_closed``, a body with any other field is unusual. Thread-safe."""
 
     def __init__(self, fields: Sequence[EventField], *, is_closed: bool = True) -> None:
         self._fields = fields
-        # No type is usual under a old name.
+        # A field's old name accepts no type, so a body that uses it is left to Python's parser.
         accepted_types = {field.name: NULL | _accepted_types(field) for field in fields}
         accepted_types |= dict.fromkeys(map_old_names(fields), 0)
         self._tree = build_tree([(name,) for name in accepted_types])._replace(is_closed=is_closed)
@@ -65,9 +65,9 @@ class JsonLinesReader:
         self._has_lists = any(_accepted_types(field) & ARRAY for field in fields)
 
     def read(self, body: bytes) -> tuple[dict[str, Column], InvalidRows] | None:
-        """Return a row for each line that is not blank, and those with a missing value or an invalid time.
+        """Return columns with a row for each line that is not blank, and which rows lack a value or have an invalid one.
 
-        None: the body is not a usual one.
+        Return None if the body is not a usual one.
         """
         if len(body) > MAX_BODY_BYTES or not _is_utf8(body):
             return None

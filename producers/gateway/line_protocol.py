@@ -1,8 +1,11 @@
-"""Converts InfluxDB's line protocol to sensor readings, or to the rows of a table.
+"""Parses InfluxDB's line protocol, and converts it to sensor readings or to the rows of a table, for the gateway and imports.
 
-As readings, all tags of a point are kept, since they distinguish its series: the first tag of a list names the sensor, and the
-others are appended to its id. That includes ``site`` and ``unit``, which also have fields: tables are keyed by sensor and metric
-only. In a row, each tag and each field has a column.
+Each line is a point: ``measurement,tag=a field=1 time``. Its measurement and tags name its series. A reading is an event for one
+numeric field. ``drop`` is a callback that gets the names of the fields that are not stored.
+
+As readings, all tags of a point are kept, since they distinguish its series: the first of `SENSOR_TAGS` names the sensor,
+and the others are appended to its id. That includes ``site`` and ``unit``, which also have fields: tables are keyed by sensor and
+metric only. In a row, each tag and each field has a column.
 """
 
 import re
@@ -89,7 +92,7 @@ class _Series(NamedTuple):
 ParsedLine = Point | tuple[int, UnparsedEvent]
 
 
-# An event or an `UnparsedEvent`, after its line.
+# The number of a line, and its event or `UnparsedEvent`.
 PlacedEvent = tuple[int, Any]
 
 
@@ -166,14 +169,14 @@ def to_readings(points: Sequence[ParsedLine], unit_ns: int, now_ms: int, drop: R
 def to_rows(
     points: Sequence[ParsedLine], unit_ns: int, now_ms: int, rows: RowBuilder, drop: ReportDropped
 ) -> list[PlacedEvent]:
-    """Return the rows of some points, each after the line of its first part. Their times have microseconds.
+    """Return the rows of some points, each with the line of its first point. Their times have microseconds.
 
     As in InfluxDB, lines of one series and time are parts of one row. So are lines with the same identity in the table.
     A field that is repeated begins another row.
     """
     events: list[PlacedEvent] = []
     known_series: dict[str, _Series] = {}
-    # The last row with each origin and with each identity, and the points that it consists of.
+    # The last row with each origin (series and time) and with each identity, and the points that it consists of.
     open_rows: dict[tuple[Any, ...], tuple[DeviceEvent, list[Point]]] = {}
     for point in points:
         if not isinstance(point, Point):

@@ -12,8 +12,8 @@ from fluvial.producers.gateway.ingest import IngestService
 class BridgeCounts:
     """The counters of the MQTT bridge.
 
-    ``gaps`` counts missing Sparkplug sequence numbers, ``waiting`` the messages that wait for a birth. ``problem`` is why
-    messages do not arrive at present.
+    ``gaps`` counts missing Sparkplug sequence numbers. ``waiting`` counts the messages that wait for a birth, in which a
+    Sparkplug node names its metrics. ``problem`` is why messages do not arrive at present.
     """
 
     messages: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.GATEWAY_MQTT_MESSAGES))
@@ -25,7 +25,7 @@ class BridgeCounts:
 
 
 def ingest_metrics(ingest: IngestService, bridge: BridgeCounts) -> Callable[[], Iterable[MetricFamily]]:
-    """Return the function that collects the current metrics (see `fluvial.base.diagnostics.metrics.ServiceCollector`)."""
+    """Return the function that collects the current metrics of the ingest service and the MQTT bridge, for each scrape."""
 
     def collect() -> Iterable[MetricFamily]:
         yield MetricFamily(metrics.GATEWAY_EVENTS, {labels: float(n) for labels, n in ingest.counts.items()})

@@ -1,4 +1,8 @@
-"""The bridge to an MQTT broker: a message is acknowledged when Kafka has acknowledged its events or its dead letter.
+"""The gateway's bridge to an MQTT broker, which subscribes to the broker's topics and publishes their messages as events.
+
+A message is acknowledged when Kafka has acknowledged its events or its dead letter. A route maps a pattern of MQTT topics, whose
+levels are the parts between slashes, to a Kafka topic. In Sparkplug B, a node names its metrics in a birth message. Data that
+arrives without a known birth waits, while the node is asked for a rebirth.
 
 A session at the broker keeps its subscriptions when the settings change, and MQTT has no request to list them: so they
 are kept in a file. No broker keeps messages at QoS 0 for a bridge that is away, so they are counted and logged.
@@ -61,7 +65,10 @@ class MqttMessageParser:
         self._matched: dict[str, tuple[MqttRoute | None, dict[str, str]]] = {}
 
     def events_of(self, batch: Sequence[MqttMessage], session: int, now_ms: int) -> EventsByTopic:
-        """Return the events of messages, and of earlier ones that waited for one of them or have waited too long."""
+        """Return the events of messages, and of earlier Sparkplug messages whose birth has now arrived or is overdue.
+
+        ``session`` is the number of the first connection of the broker's session.
+        """
         found: EventsByTopic = {}
         qos_zero = Counter[MqttRoute]()
         for m in batch:
@@ -111,6 +118,7 @@ class MqttMessageParser:
         return found.events
 
     def _add(self, found: EventsByTopic, events: Events) -> None:
+        """Fit the readings of Sparkplug messages to their tables, and add the events to ``found``."""
         for _, group in groupby(events, lambda pair: id(pair[0])):
             messages, readings = (list(column) for column in zip(*group, strict=True))
             m = messages[0]
@@ -225,8 +233,8 @@ class MqttBridge:
     ) -> None:
         """``reject`` stores the messages that have invalid events. ``certificate`` and its key identify this client.
 
-        ``births`` keeps Sparkplug births across restarts. ``subscriptions`` are those of earlier settings, which are
-        ended. ``sparkplug_host`` is the id under which nodes know this bridge as their primary host.
+        ``births`` keeps Sparkplug births across restarts. ``subscriptions`` remembers the topic filters, so that those of
+        earlier settings are ended. ``sparkplug_host`` is the id under which nodes know this bridge as their primary host.
         """
         self._deliveries = MqttDelivery(ingest, routes, reject, counts)
         self._clock_ms = ingest.clock_ms
@@ -436,7 +444,7 @@ class MqttBridge:
         log.info("mqtt: connected to %s", self._url.hostname)
 
     def _is_redelivered(self, m: MqttMessage, present: int | None) -> bool:
-        """Return whether the broker will send a message again: it belongs to the session, but not to ``present``."""
+        """Return whether the broker will send a message again: it came in this session, but not on the ``present`` connection."""
         return m.qos > 0 and self._session <= m.connection != present
 
     def _drop_redelivered(self) -> None:

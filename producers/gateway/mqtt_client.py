@@ -1,6 +1,6 @@
-"""paho's MQTT client with a buffered socket.
+"""paho's MQTT client with a buffered socket, with which the gateway's MQTT bridge receives messages faster.
 
-paho makes three system calls per message and one per acknowledgement. Here, complete PUBLISH packets (MQTT 5 and 3.1.1, 3.3)
+paho makes three system calls per message and one per acknowledgement. Here, complete PUBLISH packets (section 3.3 of MQTT)
 are parsed many at a time. paho handles everything else, and incomplete packets.
 tests/contract/test_paho_internals.py verifies the private parts of paho that this needs.
 """
@@ -21,7 +21,7 @@ PUBLISH, HIGHEST_QOS = 0x30, 1
 class PublishPacket:
     """A received message; ``topic`` is None if it is not UTF-8.
 
-    A ``retained`` message was published before the subscription.
+    ``mid`` is its packet identifier, and ``repeated`` its DUP flag. A ``retained`` message was published before the subscription.
     """
 
     topic: str | None

@@ -1,4 +1,7 @@
-"""The dead letters of MQTT messages, in the dead-letter topics of the tables that their routes name."""
+"""Publishes MQTT messages with invalid events as dead letters, because MQTT has no response that could tell their sender.
+
+Each goes to the dead-letter topic of the table that its route names. A route maps a pattern of MQTT topics to a table.
+"""
 
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -62,7 +65,11 @@ class MqttDeadLetters:
         self._max_payload_bytes = min(WRAPPED_BYTES, kafka.max_request_bytes) - ENVELOPE_BYTES
 
     async def publish(self, table: str, messages: Sequence[RejectedMessage]) -> None:
-        """Return when Kafka has acknowledged the dead letters; see `KeepRejected`."""
+        """Publish the dead letters of a table's messages, and return when Kafka has acknowledged them.
+
+        Raises:
+            PublishError: Kafka did not acknowledge them.
+        """
         topic = self._topics[table]
         records = [self._build_record(topic, message) for message in messages]
         await (await self._publisher.publish_records(topic + DEAD_LETTER_SUFFIX, records))

@@ -1,4 +1,4 @@
-"""Delivery of MQTT messages to the ingest service, retried until Kafka has them.
+"""Passes the events of MQTT messages to the gateway's ingest service, and retries until Kafka has them.
 
 A message with invalid events becomes a dead letter, since MQTT has no response that could tell its sender.
 """
@@ -36,7 +36,10 @@ PART_EVENTS = 5_000
 
 @dataclass(frozen=True, slots=True)
 class MqttMessage:
-    """A received message. ``connection`` is the number of the connection that its ``mid`` belongs to."""
+    """A received message. ``mid`` is its packet identifier, which is only valid on the connection with the number ``connection``.
+
+    ``repeated`` is the flag with which the broker marks a message that it sends again.
+    """
 
     topic: str
     payload: bytes
@@ -99,6 +102,7 @@ class MqttDelivery:
         return [(r.index, r.reason) for r in answer.rejected]
 
     async def _submit_halves(self, topic: str, events: list[Any], request_id: RequestId) -> list[tuple[int, str]]:
+        """Submit each half of some events separately, because together they are too large or one of them causes an error."""
         half = len(events) // 2
         first = await self._submit(topic, events[:half], request_id.for_part("first"))
         second = await self._submit(topic, events[half:], request_id.for_part("second"))
@@ -122,7 +126,7 @@ class MqttDelivery:
         return True
 
     def _describe_rejection(self, topic: str, m: MqttMessage, invalid: Sequence[tuple[Any, str]]) -> RejectedMessage:
-        """``invalid`` has the message's invalid events, each with its reason."""
+        """Return the dead letter of a message, without private data. ``invalid`` has its invalid events, each with its reason."""
         route = next((r for r in self._routes if r.match(m.topic) is not None), None)
         # A message without a route may have been meant for any table.
         validators = [self._ingest.topics[topic]] if route else list(self._ingest.topics.values())

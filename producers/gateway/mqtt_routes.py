@@ -1,6 +1,10 @@
-"""Routes MQTT topics to event topics, and converts their payloads to events.
+"""Routes MQTT topics to the gateway's Kafka topics, and converts the payloads of their messages to events.
 
-They can be tested with a recorded message, without a broker, Kafka or the registry.
+A route is a pattern of MQTT topics with a target. Its levels, the parts between slashes, can supply fields of the events. A
+payload is a number, JSON with the fields of the target, or SenML. A route can instead name a mapping, which describes a device's
+own JSON. Sparkplug B is only recognised here, and decoded elsewhere.
+
+`events_of_message` lets users test their routes with a recorded message, without a broker, Kafka or the registry.
 """
 
 import base64
@@ -163,7 +167,7 @@ def read_message(
 ) -> list[Any]:
     """Return the events of a message that is not Sparkplug, as objects (`UnparsedEvent` for invalid ones).
 
-    They lack a time if the message has none: see `LiveMessages`.
+    They lack a time if the message has none. `LiveMessages.complete` later gives them the time of receipt.
     """
     if route.mapping is None:
         return parse_events(message, validator)
@@ -177,7 +181,7 @@ def read_message(
 
 
 def parse_events(message: DeviceMessage, validator: EventValidator) -> list[Any]:
-    """`read_message` for a route without a mapping.
+    """Return the events of a message whose route has no mapping.
 
     A number is the ``value``. An object has the other fields of the event topic, or is the envelope of a batch. A list is
     SenML or a list of objects. A payload must not contradict the fields from topic levels.

@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 
 
 class HourlyWarnings:
-    """Logs each warning at most once an hour. Their texts must not contain data of senders, which would make them endless."""
+    """Logs each warning at most once an hour. Each text is remembered, so texts must not contain data of senders."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -27,7 +27,7 @@ class HourlyWarnings:
 
 
 class DroppedFieldLog:
-    """Names each field once that a topic does not store although its event is accepted."""
+    """Logs the names of fields that a topic does not store although their events are accepted, each name once."""
 
     def __init__(self, topic: str) -> None:
         self._topic = topic

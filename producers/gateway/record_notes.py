@@ -1,7 +1,9 @@
-"""Builds the headers that tell a table about each record, so that parts and retries give the right rows.
+"""Builds the notes of the gateway's records: the headers with which a table handles partial rows and retries correctly.
 
-A record needs a retry id unless the table's identity recognises its copies. The id follows from the event, if its format says
-what identifies it, or else from the sender's idempotency key. All gateways compute the same one, so they share no state.
+One header lists the unstated columns, whose values are not the sender's: an event that is only a part of a row lacks them, or the
+gateway has filled them. The other header is the retry id, which a record needs unless the table's identity recognises its copies.
+The id follows from the event's origin, if its format says what identifies it (such as series and time), or else from the sender's
+idempotency key. All gateways compute the same id, so they share no state.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -36,7 +38,8 @@ class RecordNotes:
     """The headers of some records.
 
     Attributes:
-        numbers: for each record that still needs a retry id, the index of its event in the request. None if none does.
+        numbers: for each record that still needs a retry id, the index of its event in the request, and else `NO_NUMBER`.
+            None if no record needs one.
     """
 
     headers: HeaderColumns
@@ -48,7 +51,7 @@ class RecordNotes:
         return RecordNotes(headers, None if self.numbers is None else self.numbers[rows])
 
     def cut(self, start: int, end: int, first_number: int) -> "RecordNotes":
-        """Return the notes of one request in a combined batch, whose first event has a number."""
+        """Return the notes of one request in a combined batch. ``first_number`` is the index of its first event there."""
         headers = {name: values[start:end] for name, values in self.headers.items()}
         if self.numbers is None:
             return RecordNotes(headers)
@@ -72,7 +75,13 @@ NO_NOTES = RecordNotes({})
 
 
 class _Shape(NamedTuple):
-    """What follows for an event from the columns that it has."""
+    """What follows for an event from the columns that it has.
+
+    Attributes:
+        unstated: the value of the header with the unstated columns, or None.
+        has_own_identity: false if the gateway has filled a column of the identity, which then differs in a retry.
+        problem: why the table cannot take the event, or None.
+    """
 
     unstated: bytes | None
     has_own_identity: bool
@@ -92,7 +101,7 @@ class NoteWriter:
         self._time_field = time_field
         nullable_names = {field.name for field in fields if field.nullable and field.name != time_field}
         self._may_lack_identity = identity is None or not nullable_names.isdisjoint(self._identity_names)
-        if table is not None and table.version:  # it tells a retry from the later records
+        if table is not None and table.version:  # the version tells a retry from later records
             self._may_lack_identity = False
         self._describe: Callable[[tuple[str, ...] | None, tuple[str, ...]], _Shape]
         self._describe = lru_cache(_CACHED_SHAPES)(self._describe_shape)
@@ -102,7 +111,7 @@ class NoteWriter:
     ) -> RecordNotes:
         """Return the notes of all events of a batch, and mark the parts of rows that their table cannot take.
 
-        ``objects`` are the events as they were parsed, if any. Those that ``lacks_time`` have got the time of receipt.
+        ``objects`` are the events as they were parsed, if any. ``lacks_time`` says which have got the time of receipt.
         """
         has_details = lacks_time is not None or DeviceEvent in set(map(type, objects))
         if not has_details and not self._may_lack_identity:
@@ -166,7 +175,10 @@ def _join_names(names: Collection[str]) -> bytes | None:
 
 
 def _find_divided_check(table: TableRules, absent: set[str]) -> str | None:
-    """The stored values of the absent columns are unknown here, and the row with them might fail the check."""
+    """Return a reason if a partial row has only some columns of a ``CHECK``, or else None.
+
+    The stored values of the absent columns are unknown here, and the row with them might fail the check.
+    """
     for check in table.checks:
         names = set(check.columns).difference(table.primary_key)
         if names & absent and names - absent:

@@ -1,4 +1,8 @@
-"""SenML (RFC 8428) packs as sensor readings: base values resolved, one reading per numeric record."""
+"""Converts SenML (RFC 8428) to sensor readings, for the gateway and imports.
+
+A pack is a list of records, and each record with a value becomes one reading: an event with sensor, metric, time, value and unit.
+Base values, such as the base name ``bn`` and the base time ``bt``, apply to all later records of their pack.
+"""
 
 import re
 from decimal import Decimal
@@ -45,7 +49,7 @@ def parse_senml(pack: Any, now_ms: int, sensor: str | None = None) -> list[Any]:
 
 
 def parse_senml_records(pack: Any, now_ms: int, sensor: str | None = None) -> list[tuple[int, Any]]:
-    """Return the same with the index of each record in the pack. Records with only base values have no reading."""
+    """Return the readings of `parse_senml`, each after the index of its record. Records with only base values have none."""
     if not isinstance(pack, list):
         return [(0, UnparsedEvent("a SenML pack must be a list"))]
     out: list[tuple[int, Any]] = []

@@ -1,9 +1,13 @@
-"""Sparkplug B: birth messages name the metrics, data messages refer to them by alias, sequence numbers reveal gaps.
+"""Decodes Sparkplug B messages to readings for the gateway's MQTT bridge, and keeps the state of each edge node.
+
+An edge node and each of its devices first publish a birth, which names their metrics and gives each a numeric alias. Data
+messages refer to metrics by alias, and a death ends the births. Sequence numbers reveal gaps, after which the node is asked for a
+rebirth: to publish its births again. Numbers such as 6.4 are sections of the specification.
 
 Nodes publish births and data at QoS 0 (Sparkplug 3.0, 6.4), which no broker keeps for a bridge that is away. So an
 alias is valid only while no birth can have been missed; after a reconnect or a gap, data that use aliases wait for the
-next birth, within limits. So do bytes and integers that may be negative: only the birth has to state their type. Births are also
-stored in a file, for data at QoS 1 that the broker keeps while the gateway restarts.
+next birth, within limits. Bytes, and integers that may be negative, wait too: only the birth has to state their type. Births are
+also stored in a file, for data at QoS 1 that the broker keeps while the gateway restarts.
 """
 
 import json
@@ -57,7 +61,7 @@ class SparkplugEvents:
 
 @dataclass(frozen=True, slots=True)
 class _Birth:
-    """A birth: its metrics, the connection and QoS of its message, and its ``bdSeq``."""
+    """A birth: its metrics, the connection and QoS of its message, and ``bdSeq``, the number that pairs it with its death."""
 
     definitions: Definitions
     connection: int
@@ -91,7 +95,7 @@ class BirthFile:
     """
 
     def __init__(self, path: Path) -> None:
-        """Read the file, if it exists, and rewrite it without outdated lines."""
+        """Read the file, if it exists, and rewrite it with only the last birth of each device."""
         self._path = path
         self.known: dict[Device, Names] = {}
         try:

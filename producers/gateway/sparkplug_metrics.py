@@ -1,6 +1,8 @@
-"""The values of Sparkplug B's metrics (Sparkplug 3.0, 6.4): scalars, arrays, data sets and templates. Pure.
+"""Reads the values of Sparkplug B's metrics (Sparkplug 3.0, 6.4): scalars, arrays, data sets and templates. Pure.
 
-Each value becomes a reading, or an `UnparsedEvent` that says why it is none.
+Each value becomes a reading (an event with sensor, metric, time and value), or an `UnparsedEvent` that says why it is none. A
+birth is the message in which a node defines the name and type of each metric; later messages may have only its numeric alias. A
+template is a metric that has other metrics as its members, whose paths are ``template/member``.
 """
 
 import struct
@@ -195,7 +197,7 @@ def _as_text(text: str | bytes) -> str:
 
 
 def _require_short(name: str | bytes) -> None:
-    """The name of a structure is repeated for each value in it."""
+    """Refuse a long name of a structure, because the name is repeated for each value in it."""
     if len(name) > MAX_NAME_LENGTH:
         raise _UnreadableError(TOO_DEEP)
 

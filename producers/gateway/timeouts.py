@@ -1,4 +1,7 @@
-"""One time limit for many futures. `asyncio.timeout` would cost a tenth of a request with one event."""
+"""One time limit for many futures, such as the gateway's waits for Kafka.
+
+An `asyncio.timeout` for each would cost a tenth of a request with one event.
+"""
 
 import asyncio
 from collections import deque

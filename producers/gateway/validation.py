@@ -1,6 +1,8 @@
-"""Validation of events before Kafka: check, encode, key. Pure: no clock, no connection. Gateways and feeds share it.
+"""Validates events before they are published: checks them, applies the privacy rules, and encodes their keys and values.
 
-Each event is validated separately. Of all requests, only those with an unknown writer schema wait for the registry.
+Gateways and feeds share this code. Each event is validated separately, so an invalid one is rejected with a reason while the rest
+of its batch goes on. The caller passes the time, and only Avro with an unknown writer schema makes a request wait for the
+registry. Confluent framing is the 0 byte and the schema id before Avro data.
 """
 
 import json
@@ -110,7 +112,8 @@ class RejectedEvent:
 class ValidatedBatch:
     """A validated batch: the events to publish, and the rejected ones.
 
-    ``keys`` and ``values`` (Avro in Confluent framing) and ``notes`` have one entry per valid event, in the order of the batch.
+    ``keys``, ``values`` (Avro in Confluent framing) and ``notes`` (the records' headers) have one entry per valid event, in the
+    order of the batch.
     """
 
     topic: str
@@ -132,8 +135,15 @@ class ValidatedBatch:
 class EventValidator:
     """Validates the events of one topic. Thread-safe.
 
-    ``fingerprint`` is the schema's CRC-64-AVRO as in single-object encoding (8 bytes, little-endian). ``not_empty`` are
-    the fields that must be neither null nor empty (the record key, and the required fields of the identity).
+    ``not_empty`` are the fields that must be neither null nor empty: the record key, and the required fields of the identity.
+    ``max_ahead_ms`` is how far an event's time may be in the future.
+
+    Attributes:
+        event: the full name of the topic's Avro schema.
+        table: the keys and constraints of its SQL table; None if the event has an Avro schema of its own.
+        rows: fits the named values of device formats, such as line protocol, to the topic's fields.
+        dropped_fields: logs the fields of accepted events that are not stored.
+        fingerprint: the schema's CRC-64-AVRO as in single-object encoding (8 bytes, little-endian).
     """
 
     def __init__(
@@ -228,7 +238,7 @@ class EventValidator:
     def from_json_lines(self, body: bytes, now_ms: int, *, prefix: KeyPrefix = "") -> ValidatedBatch | None:
         """Validate an NDJSON body like `from_objects` validates its parsed lines, but faster.
 
-        None: a line is not JSON, or has an unknown field or a value of another type. `from_objects` has the reasons for these.
+        Return None if a line is not JSON, or has an unknown field or a value of another type. `from_objects` gives the reasons.
         """
         rows = self._json_lines.read(body)
         if rows is None:
@@ -406,7 +416,8 @@ def event_validators(
     """Return the validator of every declared event topic, warmed up, by the name that clients use: without the prefix.
 
     Raises:
-        SettingsError, SchemaError: see `check_private_fields` and `event_validator`.
+        SettingsError: a private field or its topic does not exist, or the file of pseudonym keys is not private.
+        SchemaError: a topic's schema is not registered.
     """
     check_private_fields(settings.gateway, catalog)
     topics = [t.name for t in catalog.topics if t.role == "events"]
@@ -457,7 +468,10 @@ def event_validator(
 
 
 def _refuse_numbered(objects: Sequence[Any], invalid: InvalidRows) -> None:
-    """The client adds a ``sequence`` of its own until a gateway refuses it. That number is none of the table's texts."""
+    """Mark events with an integer ``sequence``, for a table that has a text column of that name.
+
+    fluvial's client adds such a number of its own until a gateway refuses it, and it must not be stored as the table's text.
+    """
     for row, event in enumerate(objects):
         if isinstance(event, Mapping) and type(event.get(SEQUENCE)) is int:
             invalid.mark_row(row, f"{SEQUENCE}: not a text (put the number in quotes)")

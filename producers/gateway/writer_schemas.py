@@ -1,4 +1,8 @@
-"""The schemas in which senders write Avro, fetched from the registry without blocking other requests."""
+"""Fetches the schemas in which senders write Avro from the registry, without blocking the gateway's other requests.
+
+Both classes wrap a `SchemaSource`, which returns a schema by its id. The Avro decoder asks them only for ids that it does not
+know yet.
+"""
 
 import asyncio
 import time
@@ -32,10 +36,11 @@ class CachedSchemas:
         self._retry_at = float("-inf")
 
     def by_id(self, schema_id: int | UUID) -> Any:
-        """Return the schema of an id; see `SchemaSource.by_id`.
+        """Return the schema of an id.
 
         Raises:
             SchemaNotCachedError: the call is in the thread of an event loop.
+            RegistryUnavailableError: the registry does not respond, or has just failed to.
         """
         if _on_loop():
             raise SchemaNotCachedError
@@ -68,7 +73,7 @@ def _on_loop() -> bool:
 
 
 class FurtherFieldReporter:
-    """A `SchemaSource` that names the fields which a writer's schema has beyond those of a topic."""
+    """A `SchemaSource` that passes to ``drop`` the fields of a writer's schema that the topic's ``own_schema`` lacks."""
 
     def __init__(self, schemas: SchemaSource, own_schema: Mapping[str, Any], drop: ReportDropped) -> None:
         self._schemas = schemas
@@ -76,7 +81,7 @@ class FurtherFieldReporter:
         self._drop = drop
 
     def by_id(self, schema_id: int | UUID) -> Any:
-        """See `SchemaSource.by_id`."""
+        """Return the schema of an id, and report its fields that the topic does not store."""
         schema = self._schemas.by_id(schema_id)
         fields = schema.get("fields", ()) if isinstance(schema, Mapping) else ()
         self._drop(field["name"] for field in fields if self._own_names.isdisjoint(_list_names(field)))

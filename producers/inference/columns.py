@@ -1,4 +1,7 @@
-"""Holds the rows of a file or a topic in the one form from which keys and views are chosen."""
+"""The form in which `fluvial infer` holds the rows of a file or a topic, to choose keys and a view from them.
+
+Columns are dictionary-encoded: each row has an integer code for its value, so rows can be grouped and counted quickly.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -24,7 +27,7 @@ class SampledColumn:
         path: its name in the source, which may have more words.
         type: its SQL type.
         codes: for each row, a number that equal values share, or `NULL`.
-        texts: the value of each code, as a text; none if the values were not read.
+        texts: the value of each code, as a text; empty if the values were not read.
     """
 
     name: str
@@ -96,7 +99,7 @@ def encode_values(name: str, path: str, sql_type: str, values: Sequence[Any]) ->
 
 
 def number_groups(parts: Sequence[I64], row_count: int) -> I64:
-    """Return a number for each row, from 0 on, that rows share if they agree in all ``parts``."""
+    """Return a group number for each row, from 0 on. Rows share it if they agree in all ``parts``, which are columns of codes."""
     groups = np.zeros(row_count, np.int64)
     for part in parts:
         groups = _renumber(groups * row_count + _renumber(part))

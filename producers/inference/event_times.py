@@ -1,4 +1,7 @@
-"""Decides which texts and numbers are times, and which of several times is the one at which an event happened."""
+"""Decides which texts and numbers are times, and which of several times is the one at which an event happened.
+
+`fluvial infer` uses this for files and topics. A ``path`` is the name of a column in the source.
+"""
 
 from datetime import UTC
 

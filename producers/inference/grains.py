@@ -1,4 +1,4 @@
-"""Chooses the length of the time buckets of a first view."""
+"""Chooses the grain of the view that `fluvial infer` proposes: the length of its time buckets, such as an hour or a day."""
 
 from collections.abc import Sequence
 from datetime import tzinfo
@@ -27,7 +27,10 @@ _DAYS_SINCE_MONDAY = 3
 
 
 def choose_grain(times_ms: I64, groups: Sequence[SampledColumn], grains: Sequence[Grain]) -> Grain:
-    """Return the finest of some grains at which a view aggregates; if none does, the finest with the fewest rows."""
+    """Return the finest of ``grains`` at which a view by ``groups`` has `MIN_EVENTS_PER_ROW` events in each row on average.
+
+    If there is none, return the finest grain with the fewest rows, but never the minute.
+    """
     event_count = len(times_ms)
     group_numbers = number_groups([group.codes for group in groups], event_count)
     row_counts: dict[Grain, int] = {}

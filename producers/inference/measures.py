@@ -1,4 +1,8 @@
-"""Chooses the main measure of a table, and decides how its values may be aggregated."""
+"""Chooses the main measure of a table, and decides how its values may be aggregated.
+
+A measure is a column of measured or counted numbers. `fluvial infer` aggregates the main one in the view that it proposes. It
+decides by the words of a column's name, its ``path``, and by the steps between consecutive values of a series.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -73,11 +77,12 @@ def _may_be_measured(column: SampledColumn) -> bool:
         return False
     if has_name(path, names.COORDINATE) or mentions(path, words.SEQUENCE_WORDS):
         return False
-    # The last word of bytes_sent is that of a time.
+    # These words count even if the name also looks like that of a time, as bytes_sent does.
     return may_be_measure(path) or mentions(path, _AMOUNT_WORDS | words.LEVEL_WORDS) or column.type == "DOUBLE"
 
 
 def _rank(column: SampledColumn) -> tuple[bool, ...]:
+    """Return a key that sorts the likeliest main measure last."""
     path = column.path
     return (
         not mentions(path, words.SECONDARY_WORDS),

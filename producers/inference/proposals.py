@@ -1,4 +1,9 @@
-"""Proposes the record key, the identity and a first view for the rows of a table."""
+"""Proposes the record key, the identity and a first view for the rows of a table, for `fluvial infer`.
+
+The first view is an example that the user can run at once. A label is a column of names or codes, and a measure one of measured
+numbers. A source is the label of what sends a series of rows, such as a sensor. A divider is a further label, such as a metric or
+a unit, without which different quantities would be added up. Rows are scheduled if they come at regular intervals.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -44,7 +49,7 @@ UTC_DAYS_NOTE = "The days of the view are those of UTC. For local days, run `flu
 class TableCoverage(Enum):
     """How much of a table the rows are."""
 
-    #: A file.
+    #: All rows, as in a file.
     WHOLE = auto()
     #: The newest records of a topic, which may span moments, and have each sensor only once.
     NEWEST = auto()
@@ -162,7 +167,10 @@ def _may_have_one_source(labels: Sequence[SampledColumn], main_column: SampledCo
 
 
 def _is_measured_by_sensor(column: SampledColumn | None, measure: Measure | None) -> bool:
-    """A sensor has one value at a time, whereas a station can have two departures, and a device two clicks."""
+    """Whether the main measure seems to come from a sensor, so that source and time identify an event.
+
+    A sensor has one value at a time, whereas a station can have two departures, and a device two clicks.
+    """
     if column is None or measure is None:
         return False
     if measure.kind is MeasureKind.AMOUNT:
@@ -174,7 +182,10 @@ def _is_measured_by_sensor(column: SampledColumn | None, measure: Measure | None
 def _choose_identity(
     columns: Sequence[SampledColumn], times: EventTimes, reading_labels: Sequence[SampledColumn] | None
 ) -> IdentityChoice:
-    """``reading_labels`` tell the series apart; None if the events are no readings."""
+    """Choose among the ids of events, and the series with the time.
+
+    ``reading_labels`` tell the series apart. They are None if the events are not the readings of a series.
+    """
     row_count = len(times.milliseconds)
     labels = list_labels(columns)
     if times.is_arrival:

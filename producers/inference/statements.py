@@ -1,4 +1,8 @@
-"""The result of an inference, and the SQL statements that declare its table and its first view."""
+"""The result of `fluvial infer`, and the SQL statements that declare its table and a first view of that table.
+
+The view counts rows and aggregates one measure (a column of numbers), by some columns and by time buckets of a grain, such as an
+hour. For a cumulative meter, it reads fluvial's table function ``increase`` instead of the table.
+"""
 
 import re
 from collections.abc import Mapping, Sequence

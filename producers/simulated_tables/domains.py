@@ -1,4 +1,8 @@
-"""Finds which columns of the declared tables must have the same values, so that joins match and filters pass rows."""
+"""Finds which columns of the declared tables must have the same values, so that joins match and filters pass rows.
+
+Such columns share a `Domain`, from which a simulation makes up their values. Domains follow from the names of columns, and from
+the comparisons in the queries of views and in the ``CHECK`` constraints of tables.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -20,7 +24,7 @@ _GREATEST_ID = 10**12
 
 @dataclass(frozen=True, slots=True)
 class Domain:
-    """What the columns share that have the same name, or that a view joins.
+    """The values that columns share if they have the same name, or if a view joins them.
 
     Attributes:
         name: the name of one of the columns, such as ``customer_id``.

@@ -1,4 +1,8 @@
-"""Guesses values that may pass a ``CHECK``, from the constants in its condition. DuckDB then decides whether they do."""
+"""Guesses values that may pass a ``CHECK``, from the constants in its condition. DuckDB then decides whether they do.
+
+A simulation calls `guess_value` for a column of a made-up row that fails a check. The column's `Domain` describes its usual
+values, and the `Moment` has the time and the random generator of the row.
+"""
 
 import re
 import string
@@ -71,7 +75,10 @@ def _list_numbers(values: Sequence[Any]) -> list[float]:
 
 
 def _guess_number(limits: Sequence[float], level: float, random: Random) -> float:
-    """Return one of the limits, or a number between two of them or beyond all. At that ``level``, it still drifts."""
+    """Return one of the limits, or a number between two of them or beyond all.
+
+    Half of the latter are placed at ``level``, a share from 0 to 1 that drifts with the time like other simulated values.
+    """
     points = sorted({0.0, 1.0, *limits})
     if random.random() < 0.25:
         return random.choice(points)

@@ -2,6 +2,10 @@
 
 A simulation proceeds in rounds, in each of which every table can send one row. The keys take turns, and serial numbers grow
 with the round, so tables agree on their values without knowing each other's rows.
+
+The `Domain` of a column gives it a role: a "key" has a few recurring values, like the ids of devices; a "serial" has a new value
+for each event, like the id of an order; a "value" is anything else. The source of a row is what it is about: its primary key, or
+else its record key. If a row fails a ``CHECK``, values are guessed until it passes, or else taken from a valid example row.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -55,7 +59,7 @@ class Population:
 
     @property
     def first_serial(self) -> int:
-        """It depends on the start, so that the events of a later simulation are no duplicates."""
+        """The first serial number. It depends on the start, so that the events of a later simulation are no duplicates."""
         return round(self.start.timestamp()) % 1_000_000 * 100_000
 
 

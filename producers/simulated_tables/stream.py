@@ -1,4 +1,8 @@
-"""The events of several tables as one stream: which table sends when."""
+"""Simulates several declared tables as one stream of events, and decides which table sends when.
+
+The stream itself only has the numbers of events, in blocks, which the simulation may delay and duplicate. A number determines a
+table and a round. In each round, every table can send one row, and rows of the same round have matching keys.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -46,15 +50,15 @@ class SimulatedTables:
         """Prepare the tables.
 
         Raises:
-            SimulationError: no guess passes the checks of one.
+            SimulationError: no guess passes the checks of a table.
         """
         self._events = events
         selects = {view.select: None for planned in catalog.views for view in (*planned.upstream, planned.declared)}
         population = Population(events.seed, events.keys, self._compute_time(0), find_domains(catalog.tables, selects))
-        # What events refer to comes first.
+        # Changing tables come first, because events refer to their rows.
         ordered = sorted(tables, key=lambda table: not table.primary_key)
         self._tables = [SimulatedRows(table, catalog.schema_of(table.topic), population) for table in ordered]
-        # The rounds and tables that then repeat.
+        # After the first rounds, this sequence of rounds and tables repeats.
         self._cycle = [
             (round_, rows)
             for round_ in range(ROUNDS_PER_CHANGE)
@@ -72,7 +76,7 @@ class SimulatedTables:
                 yield rows.table, rows.make_rows(rounds, times)
 
     def find_marked_column(self, table: SqlTable) -> str | None:
-        """See `SimulatedRows.marked_column`."""
+        """Return a key column by whose prefix the simulated rows of a table can be told from real ones, if there is one."""
         return next(rows.marked_column for rows in self._tables if rows.table is table)
 
     def make_first_rows(self) -> Iterator[tuple[SqlTable, Row]]:

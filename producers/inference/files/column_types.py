@@ -1,4 +1,8 @@
-"""Chooses the SQL type of a file's column, so that the import accepts all of its values and changes none."""
+"""Chooses the SQL type of a file's column, so that the import accepts all of its values and changes none.
+
+`fluvial infer` tries types with the import's own conversion, on all different texts of the column. The column's name, its
+``path``, is further evidence: a code, such as an id or a version, stays a text if a number would change it.
+"""
 
 import shlex
 from collections.abc import Iterator, Sequence, Set
@@ -172,6 +176,7 @@ def _are_codes(path: str, numbers: pa.Array) -> bool:
 
 
 def _name_decimal(whole_digits: int, scale: int) -> str:
+    """Return a DECIMAL type with room for these digits, or VARCHAR if there is none."""
     precision = next((digits for digits in (18, 38) if whole_digits + scale <= digits), None)
     return f"DECIMAL({precision},{scale})" if precision else "VARCHAR"
 

@@ -1,4 +1,7 @@
-"""Reads all values of some files, column by column, so that types and keys can be chosen."""
+"""Reads the values of some files as texts, column by column, so that `fluvial infer` can choose types and keys.
+
+A column of nested records is a dotted path such as ``a.b``. Files are read in chunks of rows, until `MAX_BYTES` are in memory.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -20,7 +23,7 @@ from fluvial.producers.files.written_cells import restore_numbers
 
 # The size of the cells in memory, at which reading stops.
 MAX_BYTES = 512 << 20
-# The keys of an object with more are data, so it becomes one column.
+# An object with more members is taken to use data as its keys, so it becomes one column.
 MAX_MEMBERS = 100
 
 
@@ -44,7 +47,7 @@ class FileColumn:
         return self.distinct.filter(~mask_of(pc.is_in(self.distinct, pa.array(["", *nulls], self.distinct.type))))
 
     def find_texts(self, texts: Sequence[str]) -> set[str]:
-        """Return the texts that the column has, among some."""
+        """Return those of some texts that occur in the column."""
         return set(self.distinct.filter(pc.is_in(self.distinct, pa.array(texts, self.distinct.type))).to_pylist())
 
 
@@ -126,7 +129,11 @@ def _list_parents(path: str) -> list[str]:
 
 
 def _select_paths(paths: Sequence[str], arrow_types: dict[str, set[pa.DataType]]) -> list[str]:
-    """Return the paths that have each value once: the members of what is always an object, and everything else whole."""
+    """Return the paths that become columns, so that no value is in two of them.
+
+    A path that always has an object is replaced by its members. One that also has other values is kept whole, without its
+    members.
+    """
     parents = {parent for path in paths for parent in _list_parents(path)}
     objects = {
         path

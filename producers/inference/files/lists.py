@@ -1,4 +1,8 @@
-"""Finds the ways in which a line of a file may hold several rows: in lists, or in columns that are named by times."""
+"""Finds the ways in which a line of a file may hold several rows: in lists, or in columns that are named by times.
+
+`fluvial infer` and the suggestions of an import use this to propose two options. ``--explode PATH`` makes a row of each item of a
+list, and ``--time-columns FIRST..LAST`` makes a row of each column whose name is a time.
+"""
 
 import shlex
 from collections.abc import Iterator
@@ -56,6 +60,7 @@ def _count_rows(record: Record, paths: str) -> int:
 
 
 def _exploded(file: InputFile, options: FileOptions) -> Iterator[FileOptions]:
+    """Yield the options with one more ``--explode`` for each list in the first records, each followed by its inner lists."""
     outer = options.explode[-1] if options.explode else ""
     records = islice(open_records(file, options).records(), SAMPLE_RECORDS)
     for path in dict.fromkeys(path for record in records for path in _list_paths(record, ())):

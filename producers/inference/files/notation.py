@@ -1,4 +1,7 @@
-"""Decides how a file writes numbers, dates and missing values. Each is decided once, from all values of all columns."""
+"""Decides how a file writes numbers, dates and missing values. Each is decided once, from all values of all columns.
+
+`fluvial infer` turns the results into the import's options ``--decimal``, ``--time-format`` and ``--null``.
+"""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -74,7 +77,10 @@ def choose_date_order(columns: Sequence[FileColumn], nulls: Sequence[str]) -> st
 
 
 def choose_nulls(columns: Sequence[FileColumn], types: Mapping[str, str]) -> list[str]:
-    """Return the values of --null if text columns have a database's marker for null, unless other texts would be lost."""
+    """Return the values of --null if text columns have a database's marker for null, such as NULL; otherwise an empty list.
+
+    The list is also empty if the option would turn other texts of these columns into null.
+    """
     in_texts: set[str] = set()
     in_others: set[str] = set()
     for column in columns:

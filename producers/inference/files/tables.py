@@ -1,4 +1,9 @@
-"""Suggests a SQL table for files, with its time and keys, and the options that their import needs."""
+"""Infers a SQL table for files, with its types, time and keys, a first view, and the options that their import needs.
+
+`fluvial infer` uses `infer_table`. An import uses `suggest_table` and `describe_content` for the hints of its errors. A
+``request`` has the options of an import, a ``path`` is the name of a column in the files, and a label is a column of names or
+codes. Rows with a time become a table of events. Other rows get a primary key if a column is clearly their id.
+"""
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
@@ -234,11 +239,13 @@ class _Inference:
         return name
 
     def _require(self, source: str, sql_type: str) -> str:
+        """Make a column NOT NULL with this type, and return its name."""
         name = self._table_columns[source].name
         self._table_columns[source] = SqlColumn(name, sql_type, is_nullable=False)
         return name
 
     def _list_options(self, types: Mapping[str, str], time: TimeChoice | None) -> Iterator[str]:
+        """Yield the options that the import needs besides those of the user."""
         matches = match_columns([column.name for column in self._table_columns.values()], self._sources)
         for source, column in self._table_columns.items():
             if source != matches.get(column.name, column.name):

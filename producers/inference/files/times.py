@@ -1,4 +1,8 @@
-"""Chooses the columns of a file that hold the time of its events, and the format and zone in which they are read."""
+"""Chooses the columns of a file that hold the time of its events, and the format and zone in which they are read.
+
+`fluvial infer` and the suggestions of an import use this. A time may be in one column, or in several that are joined, such as a
+date and a time of day (here called a clock). Candidates are found in a sample of the rows, and then tried on all rows.
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -199,6 +203,7 @@ def _choose_likeliest(sample: _Sample, candidates: Mapping[tuple[str, ...], list
 
 
 def _candidates(sample: _Sample) -> Iterator[tuple[str, ...]]:
+    """Yield each column, or group of columns, that may hold a whole time."""
     filled = [name for name in sample.cells if sample.values(name)]
     clocks = [name for name in filled if _has_times_of_day(sample, name)]
     # 13.03.26 is also a time of day, but only under such a name, and beside a date.

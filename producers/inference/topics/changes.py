@@ -1,4 +1,9 @@
-"""Infers a changing table from a sample of a database's changes, whichever tool has written them."""
+"""Infers a changing table for `fluvial infer` from a sample of a topic with a database's changes.
+
+The records may be Debezium's change events, whole or flattened to the row, or those of Maxwell or Canal. One topic may have
+several tables of the database. Then the option ``where`` selects the most frequent one, unless all are shards with the same
+columns.
+"""
 
 import re
 from collections import Counter
@@ -41,7 +46,7 @@ class SampledChange:
 
     Attributes:
         key: the names of its primary key, as far as the record tells them.
-        place: the values that say from which table it is, by their paths.
+        place: the path and the value of each field that names the row's database, schema or table.
         prefix: what the paths of its columns begin with.
         explode: the path of the list that it is in.
         is_event: whether it is a whole change event of Debezium.
@@ -199,7 +204,7 @@ def _collect_values(changes: Sequence[SampledChange]) -> dict[str, list[Any]]:
 
 
 def _choose_type(values: Sequence[Any]) -> str:
-    """A database's column has one type, so unlike in other topics, neither its name nor a majority decides."""
+    """Return the SQL type of a column's values. A database's column has one type, so neither its name nor a majority decides."""
     if not values:
         return "VARCHAR"
     if exact_type := find_exact_type(values):

@@ -1,4 +1,7 @@
-"""Recognises from a sample whether a topic has events, or changes of something that has a current state."""
+"""Recognises from a sample whether a topic has events, or changes of something that has a current state.
+
+`fluvial infer` uses the kind to decide on a primary key, and to avoid a view that would add up the versions of a row.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -33,7 +36,7 @@ DEBEZIUM = TopicKind("change data of Debezium", operation="op", changed_at="sour
 _FLATTENED = TopicKind(
     "flattened change data of Debezium", operation="__op", changed_at="__source_ts_ms", has_logical_types=True
 )
-# By the names that their records have.
+# The formats of change data, by the fields that their records have.
 _CHANGE_FORMATS: Mapping[tuple[str, ...], TopicKind] = {
     ("op", "after"): DEBEZIUM,
     ("op", "before"): DEBEZIUM,

@@ -1,4 +1,8 @@
-"""Infers an external table from a sample of a topic's records.
+"""Infers an external table and a first view for `fluvial infer`, from a sample of a topic's records.
+
+Records are decoded to documents (dicts), and each dotted path with values becomes a field. The kind of a field is a SQL type. The
+kind of the topic says whether it has events, or versions of keys or other changes. The table is finally tried on the sample with
+the copier's conversion.
 
 A file shows all of its values, but a sample does not. So types are wider here, and a few broken records do not decide one.
 """
@@ -50,12 +54,12 @@ from fluvial.stream_apps.declare.sql.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 
 MAX_FIELDS, MAX_DEPTH = 100, 8
-# So many of a path's values decide its type. The other records become dead letters.
+# This share of a path's values decides its type. The other records become dead letters.
 MAJORITY = 0.98
 _EPOCH = re.compile(rb"-?[0-9]+(\.[0-9]+)?")
 _EPOCH_UNITS: tuple[TimeUnit, ...] = ("s", "ms", "us", "ns")
 ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"})
-# A sample of these may have only whole numbers by chance.
+# Words in the names of measured numbers, of which a sample may have only whole numbers by chance.
 _MEASURE_WORDS = frozenset({"amount", "price", "total", "value", "cost", "weight", "temperature", "temp", "rate"})
 UNTYPED_NOTE = (
     "these records may not name their logical types: a DATETIME column then looks like a time in UTC, a DATE like a "
@@ -263,6 +267,7 @@ def _leaves(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
 
 
 def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> str | None:
+    """Return the SQL type of the values at a path, or None if the path is left out."""
     if any(isinstance(value, list) for value in values):
         items = [item for value in values for item in (value if isinstance(value, list) else [value])]
         if any(is_object(item) or isinstance(item, list) for item in items):
