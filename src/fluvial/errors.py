@@ -1,4 +1,4 @@
-"""Base classes of errors. A message says what happened and where, its hint what to do next."""
+"""The errors that several parts of fluvial raise. A message says what happened and where, its hint what to do next."""
 
 # A service that starts cannot tell a new deployment from one whose servers have lost their data.
 CREATION_HINT = "`fluvial init` creates it; after a loss of data, run `fluvial storage restore` instead"

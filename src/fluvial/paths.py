@@ -1,4 +1,7 @@
-"""Local paths of users and of the cache. URLs of object stores and the like are rejected before anything is created."""
+"""Parses the paths and object-store URLs that users give, and locates the cache, private temporary folders and the source files.
+
+Where a local path is needed, a URL is rejected before anything is created. The device client includes this file.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Identifies the processes of this machine, and finds out which of them listens on a port."""
+"""Identifies the processes of this machine, and finds out which of them listens on a port.
+
+The local cluster of `fluvial up` uses this to recognise its own servers, even after their pids or ports were reused.
+"""
 
 import errno
 import os

@@ -1,5 +1,8 @@
 """The command line: one file of this package per group of commands.
 
+This module has the entry point `main`. It builds the Typer application, checks that the servers of a command answer before the
+command runs, and prints errors without a traceback.
+
 A new file ``cli/<name>.py`` defines a function ``register(app: typer.Typer) -> None`` that adds its commands. Add its
 name to `COMMAND_FILES`, and its commands to `SECTIONS` and `NEEDS`. At the top, these files import only typer and
 modules without dependencies; commands import everything else when they run, so that ``fluvial --help`` starts quickly.
@@ -36,13 +39,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# These spend most of their time on imports or on compiling, whose objects stay in use. So collections would find little.
+# These commands spend most of their time on imports or compiling, whose objects stay in use. So garbage collection is postponed.
 # For workers and sinks, that ends when they have started (`fluvial.services.lifecycle.run_apps`).
 # For changes and imports, it ends at `resume_collections`.
 COMMANDS_WITH_LITTLE_GARBAGE = frozenset(
     {"query", "plot", "sql", "ledger", "init", "compile", "run", "worker", "sink", "up", "plan", "apply", "import"}
 )
-# Each has the file of its name, and rarely logs.
+# Commands that should start quickly: only the file with the command's name is imported, and logging is set up late.
 QUERY_COMMANDS = ("query", "sql")
 
 COMMAND_FILES = (
@@ -84,8 +87,8 @@ CASSANDRA: "Servers" = ("cassandra",)
 EVENTS: "Servers" = ("kafka", "registry")
 ALL: "Servers" = ("kafka", "registry", "cassandra")
 
-# All commands. A function returns the servers needed with the given options. `status` and `doctor` report missing
-# servers.
+# The servers that each command needs, or a function that derives them from its options. `status` and `doctor` need none, because
+# they report missing servers themselves.
 NEEDS: "dict[str, Needs]" = {
     "alerts list": CASSANDRA,
     "alerts notify": EVENTS,
@@ -230,7 +233,10 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _drop_other_commands(app: typer.Typer, name: str) -> None:
-    """Spare Typer the analysis of all their options. Help and suggestions need them if no command has this name."""
+    """Remove all commands but ``name``, which spares Typer the analysis of their options.
+
+    If no command has this name, all stay, because the help and the suggestions need them.
+    """
     named_commands = [
         one for one in app.registered_commands if (one.name or getattr(one.callback, "__name__", "")) == name
     ]

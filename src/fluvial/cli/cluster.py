@@ -1,4 +1,4 @@
-"""``fluvial up``, ``down``, ``status`` and ``doctor``: run servers on this machine, and examine any."""
+"""``fluvial up`` and ``down`` run servers on this machine; ``status`` and ``doctor`` examine any deployment."""
 
 import json
 from collections.abc import Callable

@@ -1,4 +1,9 @@
-"""``fluvial compare``: what an edit would do to the rows of a view."""
+"""``fluvial compare``: shows what an edit of a view would do to its rows and alerts, without applying it.
+
+`fluvial.operations.compare` computes the preview, and this module formats it. *Frozen* rows are the results of events that have
+expired. In the output, LOSES lists what the edit would destroy, and NEEDS what `fluvial apply` requires before it accepts the
+edit.
+"""
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
@@ -131,7 +136,7 @@ def _format_alerts(alerts: "AlertDifferences") -> Iterator[str]:
 
 
 def _format_table(headers: tuple[str, str, str], lines: Sequence[tuple[str, str, str]]) -> Iterator[str]:
-    """The last column is left out if it is empty."""
+    """Yield the lines of an indented table. The last column is left out if it is empty."""
     if lines:
         width = len(headers) if any(line[-1] for line in lines) else len(headers) - 1
         yield ""
@@ -145,7 +150,7 @@ def _format_values(row: "PrintedRow", names: Iterable[str]) -> str:
 
 
 def _format_value(text: str | None) -> str:
-    """Events must not control the terminal."""
+    """Shorten a value, and quote it if it is ambiguous or has control characters, which must not reach the terminal."""
     if text is None:
         return "null"
     shortened = text if len(text) <= MAX_VALUE_LENGTH else f"{text[:MAX_VALUE_LENGTH]}…"

@@ -1,4 +1,8 @@
-"""What a user has agreed to in advance, and the question before a command loses data."""
+"""Asks the user before a command loses data, unless ``--yes`` or ``--accept-data-loss`` has answered in advance.
+
+A command first tries to take a snapshot. The resulting `Protection` says whether the loss could be undone, and so decides which
+of the two options suffices.
+"""
 
 import sys
 from dataclasses import dataclass

@@ -1,4 +1,7 @@
-"""Terminal output of commands: progress and errors on stderr, so that stdout contains only data."""
+"""Terminal output that commands share: questions, progress, errors, and aligned columns.
+
+Questions, progress and errors go to stderr, so that stdout contains only data.
+"""
 
 import re
 import sys
@@ -47,7 +50,10 @@ def progress() -> Iterator["ReportProgress"]:
 
 
 def _plain(started: float) -> "ReportProgress":
-    """Keep logs short: report tenths of a count, and rarely repeat messages that differ only in numbers."""
+    """Return a function that prints progress as lines, for a log.
+
+    To keep the log short, it reports each tenth of a count, and rarely repeats messages that differ only in numbers.
+    """
     last: dict[str, int | str] = {}
     due: dict[tuple[str, str], float] = {}
 

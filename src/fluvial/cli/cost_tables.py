@@ -1,4 +1,4 @@
-"""The measured costs of views or steps, as ``fluvial status`` and ``fluvial explain`` print them."""
+"""Formats what workers have measured for views or their steps, for ``fluvial status`` and ``fluvial explain --analyze``."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,7 +9,11 @@ _TITLES = ("% OF A CORE", "CPU SECONDS", "CHANGED ROWS", "STATE MIB")
 
 
 def format_costs(title: str, costs: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """Return the lines of a table. ``costs`` has the fields of a `MeasuredCost` for the name of each row."""
+    """Return the lines of a table whose first column has the heading ``title``.
+
+    ``costs`` has the figures for each row, by its name: the recent load in cores, the CPU seconds and changed rows since the view
+    was built, and the size of its state in bytes.
+    """
     rows = [
         (
             name,

@@ -1,4 +1,9 @@
-"""``fluvial dead-letters``: list, show, redrive, discard."""
+"""``fluvial dead-letters``: list, show, redrive and discard the records that could not be processed.
+
+A dead letter is *open* until it is redriven (sent again) or discarded; either is recorded as its *resolution*. A *bad range* is a
+stretch of so many invalid records that a service has paused the partition, and *passing* it lets the service go on. This module
+has the options and the output; `fluvial.deployment.dead_letters` does the work.
+"""
 
 import json
 from datetime import UTC, datetime
@@ -194,7 +199,7 @@ def redrive(
         size = max(1, min(BATCH, int(rate))) if rate else BATCH
         outcome = RedriveOutcome()
         with DeadLetterHandler(settings.kafka, external=_external(settings, registry, counts)) as handling:
-            # From here on no other redrive can be running, so the marks are final.
+            # From here on no other redrive can be running, so the resolutions are final.
             letters = pending(log, counts, selection, upto=ends)
             for batch in limit_rate(sendable(letters, rules, outcome, size), rate):
                 refused = handling.redrive(batch)

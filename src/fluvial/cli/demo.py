@@ -1,4 +1,7 @@
-"""``fluvial demo``: the shipped applications and some further views, on real servers."""
+"""``fluvial demo``: a guided tour that runs the shipped views and some further ones on local servers.
+
+It writes small input files, and then prints and runs ordinary commands in this process. The further views are in ``demo.sql``.
+"""
 
 import json
 import os

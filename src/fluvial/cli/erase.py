@@ -1,4 +1,9 @@
-"""``fluvial erase``: delete everything that is stored under some ids."""
+"""``fluvial erase``: delete everything that is stored under some ids.
+
+This module reads the request, shows what is stored, asks, and runs the steps of `fluvial.operations.erase` in order. An `Erasure`
+covers tables, views and archives. A `SnapshotErasure` covers the snapshots: it *outdates* them, so that a restore cannot bring
+the id back. A `Remaining` is a place from which the id cannot be deleted at once.
+"""
 
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -34,7 +39,7 @@ class _Request:
         return list(self.file.lines) if self.file else [self.value]
 
     def describe(self) -> str:
-        """The output may go into a log, so it has no id of a file."""
+        """Name what is erased. The ids in a file are not listed, because the output may go into a log."""
         return f"the ids of {self.file.path}" if self.file else f"{self.field} {self.value}"
 
 
@@ -95,7 +100,7 @@ def erase(
     settings = settings_for({})
     # Others see the command's name, and must not see the id.
     with nullcontext() if dry_run else hold_command_lease(settings, "fluvial erase"):
-        catalog = load_applied_catalog(settings)  # the previous holder of the lease may have changed them
+        catalog = load_applied_catalog(settings)  # only now: the lease's previous holder may have changed it
         snapshots = (KeptSnapshotErasure if keep_snapshots else SnapshotErasure)(settings, catalog, request.field)
         _find_and_erase(settings, catalog, request, snapshots, archive or (), dry_run=dry_run, yes=yes)
 
@@ -176,7 +181,7 @@ def _find_and_erase(
 
 
 def _require_finished(remains: "Sequence[Remaining]") -> None:
-    """End the command if an unfinished change keeps it from a table or view."""
+    """Exit with code 3 if an unfinished change has kept the erasure from a table or view."""
     from fluvial.operations.erase.remaining import UNTIL_APPLIED
 
     if places := [one.place for one in remains if one.until == UNTIL_APPLIED]:

@@ -1,4 +1,9 @@
-"""``fluvial explain``: the tables with their topics, and the plans of the views."""
+"""``fluvial explain``: prints the declared tables with their topics, and the plans of the views.
+
+Everything is first described as plain dicts, which are printed as JSON or formatted as text. This module describes the topics and
+tables, and `explain_views` the views, saved queries and macros. A topic's *source* is the external topic that is copied into it,
+and *notices* are warnings about the declarations.
+"""
 
 import json
 from collections.abc import Collection
@@ -101,7 +106,7 @@ def find_statement(catalog: "Catalog", name: str) -> str:
 
 
 def describe_graph(catalog: "Catalog", table_topics: Collection[str]) -> list[dict[str, Any]]:
-    """Return some event topics with their tables, as plain values."""
+    """Return a dict for each of ``table_topics``, with its record key, its event time, its tables and its source."""
     return [
         {
             "topic": name,

@@ -1,4 +1,8 @@
-"""What ``fluvial run --serve`` prints: the address of the page, and commands that make a view move."""
+"""What ``fluvial run --serve`` prints: the address of the page, and commands that make a view move.
+
+The commands are for a first try: ``curl`` calls that post a made-up event to each table of one view. `LocalAccess` has the
+addresses of the API and the gateway, and a temporary API key.
+"""
 
 import json
 import shlex

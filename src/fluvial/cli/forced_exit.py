@@ -1,4 +1,8 @@
-"""Ends a command whose worker has failed in a function that does not return. Python would wait for that thread for ever."""
+"""Ends the process if a worker has failed because a call, such as a user's Python function, does not return.
+
+The call's thread cannot be stopped, and Python would wait for it for ever at the exit. The command line registers `schedule_exit`
+as the listener for such failures.
+"""
 
 import os
 import sys
@@ -14,7 +18,7 @@ _SHOW_CURSOR = b"\x1b[?25h"
 
 
 def schedule_exit(error: FluvialError) -> None:
-    """Print the error and exit with code 1, unless the function returns soon."""
+    """After `GRACE_SECONDS`, print the error and exit with code 1, unless the hanging call has returned by then."""
     timer = threading.Timer(GRACE_SECONDS, _exit_if_hanging, [error])
     timer.daemon = True
     timer.start()
@@ -25,7 +29,7 @@ def _exit_if_hanging(error: FluvialError) -> None:
         return
     try:
         print_error(error.message, error.hint)
-        if sys.stderr.isatty():  # progress bars have hidden it
+        if sys.stderr.isatty():  # progress bars have hidden the cursor
             os.write(sys.stderr.fileno(), _SHOW_CURSOR)
     finally:
         os._exit(1)

@@ -1,4 +1,8 @@
-"""Spares commands the garbage collections during their imports and planning, whose objects stay in use."""
+"""Makes commands start faster by postponing Python's garbage collections during their imports and planning.
+
+The objects of that phase stay in use, so collections would only cost time. The thresholds are numbers of allocations between two
+collections of the youngest generation.
+"""
 
 import atexit
 import gc
@@ -11,7 +15,7 @@ USUAL_THRESHOLD = 700
 
 
 def postpone_collections(command: str) -> None:
-    """Collect rarely from now on, and not at the exit."""
+    """Collect rarely from now on, and skip the collection at the exit. ``command`` is the name of the running command."""
     gc.set_threshold(SHORT_COMMAND_THRESHOLD if command in SHORT_COMMANDS else START_THRESHOLD)
     atexit.register(gc.freeze)
 

@@ -1,4 +1,7 @@
-"""``fluvial import`` for the files of ``fluvial archive``."""
+"""Runs ``fluvial import`` for the Parquet files of ``fluvial archive``, and prints the result.
+
+Unlike other files, an archive has a topic's original records, so no option may map or change its values.
+"""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -18,7 +21,7 @@ SHOWN_REASONS = 10
 
 
 def refuse_file_options(given_options: Sequence[str]) -> None:
-    """Raise a `BadParameter` for an option that describes the layout of a file, or changes its values."""
+    """Raise a `BadParameter` for the first of ``given_options``: those on the command line that only apply to other files."""
     if given_options:
         raise typer.BadParameter(
             "an archive is imported unchanged; for a column with another name, set renamed_from in the table",
@@ -34,7 +37,11 @@ def import_archive(
     rejected_directory: Path | None,
     protect: Callable[[], str],
 ) -> ArchiveSummary:
-    """Publish its records, and print the result."""
+    """Publish the records of ``archive`` to the topic ``into``, and print the result.
+
+    Rejected records are listed in a file in ``rejected_directory``, by default the current one. ``protect`` records the import so
+    that it can be undone, and returns the id for its records.
+    """
     # Not next to the topic's folder, where readers of the archive would find it.
     rejected_path = (rejected_directory or Path()) / f"{archive.topic}.rejected.ndjson"
     with progress() as report:

@@ -1,4 +1,7 @@
-"""The output of ``fluvial import``: sample events and series."""
+"""Formats the preview of ``fluvial import --dry-run``: the first events as a table, and a line for each series.
+
+A *series* is all events with the same names, such as one metric of one sensor.
+"""
 
 import json
 import re
@@ -19,7 +22,10 @@ MAX_SERIES = 20
 
 
 def series_lines(series: Sequence[ImportedSeries], per_second: int) -> Iterator[str]:
-    """Yield aligned lines with the number of events, the first and last time and the range of values of each series."""
+    """Yield aligned lines with the number of events, the first and last time and the range of values of each series.
+
+    ``per_second`` is the unit of the times: 1,000 for milliseconds.
+    """
     if not series:
         return
     shown = [
@@ -41,7 +47,7 @@ def series_lines(series: Sequence[ImportedSeries], per_second: int) -> Iterator[
 
 
 def format_events(built: EventRows, schema: Mapping[str, Any], events: int) -> list[str]:
-    """Return a header and the first events as aligned lines."""
+    """Return a header and the first ``events`` rows of ``built`` as aligned lines. ``schema`` is their Avro schema."""
     n = min(events, len(built))
     fields = event_fields(schema)
     table = [[f.name for f in fields], *([_cell(built.columns[f.name], f, i) for f in fields] for i in range(n))]

@@ -1,4 +1,7 @@
-"""``fluvial infer``: a declaration for a file, or for a topic of another system."""
+"""``fluvial infer``: prints a SQL declaration for a file or for a topic of another system, or the shipped views.
+
+It samples the data, and `fluvial.producers.inference` guesses a table and a first view. SQL goes to stdout, and notes to stderr.
+"""
 
 import shlex
 from dataclasses import replace

@@ -1,4 +1,8 @@
-"""``fluvial init`` and ``fluvial compile``: prepare the servers and this machine."""
+"""``fluvial init`` creates topics, schemas, tables and permissions; ``fluvial compile`` compiles the services' loops in advance.
+
+Provisioning reports a *finding* for each object: that it was created, altered or verified, or how it differs from its
+declaration. *Rights* are the Kafka ACLs and Cassandra grants of a service, and its *role* is the user that gets them.
+"""
 
 import json
 from dataclasses import asdict
@@ -98,7 +102,7 @@ def _provision(settings: "Settings", needed: "list[tuple[str, ServiceRights]]", 
     from fluvial.stream_apps.plan.loading import load_catalog
 
     applied = read_applied(settings)
-    # A record without any SQL says nothing about the views, so that is a beginning too.
+    # Stored declarations without any SQL say nothing about the views, so that also counts as the first run.
     is_first = applied is None or not applied.sql
     catalog = (
         choose_matching(settings, load_catalog(settings)) if applied and is_first else load_service_catalog(settings)

@@ -1,4 +1,8 @@
-"""Finds the permissions of a new API key that name nothing in the declarations."""
+"""Checks the names in the permissions of a new API key against the declarations, for ``fluvial keys add``.
+
+A value of ``--read`` that cannot be a permission is an error. A name that is merely not declared gives a warning, because the
+table or view may be declared later or elsewhere.
+"""
 
 import re
 from collections.abc import Collection, Iterator, Sequence
@@ -30,7 +34,10 @@ def _is_declared_view(settings: Settings, name: str) -> bool:
 
 
 def describe_unknown_names(settings: Settings, topics: Sequence[str], tables: Sequence[str]) -> Iterator[str]:
-    """Yield a warning for each. There are none without valid declarations, because keys are also made where those are missing."""
+    """Yield a warning for each value of ``--publish`` (``topics``) and of ``--read`` (``tables``) that is not declared.
+
+    Without valid declarations, there are no warnings, because keys are also made on machines that lack them.
+    """
     if not settings.worker.declarations:
         return
     try:

@@ -1,4 +1,7 @@
-"""The table of the ledger, as ``fluvial ledger``, ``audit`` and ``status --all`` print it."""
+"""The table of the ledger, as ``fluvial ledger``, ``audit`` and ``status --all`` print it.
+
+The ledger counts what became of every record that a table or view has read. It *adds up* if each record has exactly one outcome.
+"""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -12,7 +15,12 @@ _RARE_OUTCOMES = ("filtered", "skipped")
 
 
 class LedgerRow(NamedTuple):
-    """The counts of a table or view in a topic, or None before its first checkpoint. ``further`` has more, by column."""
+    """One line of the ledger, for a table or view (``name``) in a topic or partition.
+
+    Attributes:
+        counts: the records by outcome; None before the first checkpoint.
+        further: additional columns that the calling command shows, by their headings.
+    """
 
     name: str
     topic: str

@@ -1,4 +1,7 @@
-"""What ``fluvial up FILE`` does with its files, before and after the servers start."""
+"""Handles the declarations of ``fluvial up FILE``: checks them before the servers start, and applies them afterwards.
+
+The files' paths are stored in the local cluster's directory, so that later commands use them without any setting.
+"""
 
 import os
 import sys
@@ -30,7 +33,7 @@ def check_files(files: Sequence[Path]) -> str:
 
     Raises:
         SettingsError: another source of settings would hide them from later commands.
-        PipelineError, SchemaError: they have a mistake.
+        PipelineError, SchemaError: the declarations have a mistake.
     """
     own_files = [file for file in files if str(file) not in APPLICATIONS]
     for file in own_files:
@@ -82,7 +85,7 @@ def deploy(cluster: LocalCluster, declarations: str, consent: Consent) -> str:
     from fluvial.operations.running.catching_up import catch_up
 
     settings = settings_for({"worker.declarations": declarations})
-    require(settings, ALL, SLOW_SECONDS)  # some of them may not be local
+    require(settings, ALL, SLOW_SECONDS)  # some servers may not be local
     with hold_command_lease(settings, "fluvial up"), _trying_declarations(cluster, declarations):
         catalog = apply_changes(None, PlanOptions(), partial(_ask_about, consent))
     if not catalog.external_topics(settings.worker.pipelines):

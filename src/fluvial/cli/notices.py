@@ -1,4 +1,7 @@
-"""Warnings about declarations. A command prints only those about what it changes, or what it was asked about."""
+"""Prints *notices*: the planner's warnings about declarations that are valid, but may not do what their author expects.
+
+A command prints only the notices about the tables and views that it creates or changes, or that it was asked about.
+"""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -32,7 +35,7 @@ def warn_of_created(catalog: "Catalog", report: "ProvisioningReport") -> None:
 
 def warn_of_changed(settings: "Settings", catalog: "Catalog", plan: "ChangePlan") -> None:
     """Print the warnings about what is new, edited or rebuilt. Blocking."""
-    if plan.is_partial:  # the next plan has these
+    if plan.is_partial:  # `apply` plans again after a partial plan, and warns then
         return
     names = {change.name for change in plan.changes if change.action in ("add", "alter", "copy", "rebuild")}
     if len(catalog.select_notices(names)) < len(catalog.notices):
@@ -41,7 +44,10 @@ def warn_of_changed(settings: "Settings", catalog: "Catalog", plan: "ChangePlan"
 
 
 def _find_edited(settings: "Settings", catalog: "Catalog") -> set[str]:
-    """Compare with the applied files: an edit without an effect, such as a new UNIQUE, is in no plan."""
+    """Return the tables and views whose statements differ from the applied ones.
+
+    The plan does not suffice, because it omits edits without an effect, such as a new UNIQUE.
+    """
     from fluvial.stream_apps.declare.declaration import parse_sql
     from fluvial.stream_apps.plan.applied import read_applied
 

@@ -1,4 +1,9 @@
-"""Options that several commands share: local paths, and the keys, times and columns of a query."""
+"""What several commands share: Typer options, parsers for paths and archive URLs, and the handling of a query.
+
+`QueryRequest` has the arguments of ``fluvial query`` or ``fluvial plot``. The functions after it turn such a request into a query
+of a view's Cassandra table, read the rows, and explain an empty result. A *place* is a local directory or the URL of an object
+store.
+"""
 
 import os
 import re
@@ -38,7 +43,7 @@ def any_path(given: str | Path) -> Path:
 
 
 def input_path(given: str | Path) -> Path:
-    """Return a path like `any_path`. Only a plain dash remains one, and so means standard input: ``./-`` is a file."""
+    """Return the path of an input file. Only a plain ``-`` stays a dash, which means standard input; ``./-`` is a file."""
     path = any_path(given)
     return path.absolute() if path == Path("-") and str(given) != "-" else path
 
@@ -225,7 +230,14 @@ PointsOption = Annotated[int, typer.Option("--max-points", min=1, help="Maximum 
 
 @dataclass(frozen=True, slots=True)
 class QueryRequest:
-    """A request from the command line. ``command`` is used for examples in error messages."""
+    """The arguments of ``fluvial query`` or ``fluvial plot``, mostly under the names of their options.
+
+    Attributes:
+        command: the command's name, for examples in error messages.
+        table: the name of the view.
+        parts: the parts of the key that is given as arguments.
+        keys: further keys from ``--key``, each with its parts separated by commas.
+    """
 
     command: str
     table: str
@@ -363,6 +375,7 @@ def report_no_rows(session: "Any", query: "Query", latest: int | None) -> None:
 
 
 def _resolved(session: "Any", keyspace: str, base: str, span: "Any", max_points: int) -> "QueryTable":
+    """Return the finest of the views ``base``_minute, _hour and _day that has at most ``max_points`` rows per key in a range."""
     from fluvial.base.query import describe_tables, resolve
 
     tables = describe_tables(session, keyspace)

@@ -1,10 +1,13 @@
-"""Loads the SQL parser in a thread, while a command imports other modules. An error recurs where the command parses."""
+"""Shortens the start of a command by loading DuckDB's SQL parser in a thread, while the command imports other modules."""
 
 from concurrent.futures import ThreadPoolExecutor
 
 
 def preload_parser() -> None:
-    """DuckDB takes a tenth of a second for its first statement, and needs no GIL for that."""
+    """Parse a trivial statement in the background. DuckDB takes a tenth of a second for its first one, without the GIL.
+
+    An error is ignored here, because it recurs when the command parses its own SQL.
+    """
     from fluvial.stream_apps.declare.sql.grammar import serialize_syntax
 
     pool = ThreadPoolExecutor(1, "fluvial-preload")

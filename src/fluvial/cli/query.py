@@ -1,4 +1,9 @@
-"""Commands that read results: ``fluvial query``, ``plot``, ``tables`` and ``series``."""
+"""Commands that read results: ``fluvial query``, ``plot``, ``tables`` and ``series``.
+
+All read the Cassandra tables of views, so "table" here means a view's table. A *series* is the rows of one key, and the
+*catalogue* lists the keys that have rows. In a chart, the *band* is the area between the columns min and max. ``fluvial sql``
+reuses the options and functions for output formats.
+"""
 
 import shlex
 import sys
@@ -206,7 +211,7 @@ def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
     """Check that no binary format goes to a terminal, and that no file gets the name of a workbook.
 
     Raises:
-        QueryError: it would.
+        QueryError: the output is one of these.
     """
     from fluvial.base.output.tabular import BINARY
     from fluvial.base.query import QueryError

@@ -1,4 +1,7 @@
-"""Settings of a command, and ``fluvial config``."""
+"""Loads the settings and sets up logging for the other commands, and has the command ``fluvial config``, which prints them.
+
+``flags`` are a command's options by the dotted names of their settings, such as ``{"watch.port": 9100}``. None means not given.
+"""
 
 import json
 import os
@@ -39,7 +42,7 @@ def settings_for(flags: Mapping[str, Any]) -> "Settings":
 
 
 def settings_and_catalog(flags: Mapping[str, Any] | None = None) -> "tuple[Settings, Catalog]":
-    """Return what `settings_for` does, and the applied declarations."""
+    """Load the settings and set up logging, and also return the catalog of the applied declarations."""
     from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
     settings = settings_for(flags or {})
@@ -62,7 +65,10 @@ def _choose_log_level(settings: "Settings") -> "Level":
 
 
 def check_local_cluster(settings: "Settings") -> None:
-    """Raise a `ClusterError` if another process has taken one of its addresses. Commands without servers skip this."""
+    """Raise a `ClusterError` if another process listens at an address of the local cluster of `fluvial up`.
+
+    Commands that need no server skip this check.
+    """
     from fluvial.settings import CLUSTER_FILE, cluster_dir
     from fluvial.settings.cluster_identity import require_own_servers
 

@@ -94,7 +94,10 @@ def simulate(
 
 
 def _choose_kind(catalog: "Catalog", names: Sequence[str], topic: str | None) -> "SimulationKind":
-    """A table can be called sensors or posts too. Beside the built-in topic, it is only meant if ``--topic`` names it."""
+    """Return whether the arguments mean declared tables, or the shipped simulation of "sensors" or "posts".
+
+    A table can have one of these names too. If the built-in topic also exists, the table is only meant if ``--topic`` names it.
+    """
     from fluvial.services.simulation import TOPICS
 
     kinds: list[SimulationKind] = ["sensors", "posts"]

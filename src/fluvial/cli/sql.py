@@ -1,4 +1,8 @@
-"""``fluvial sql``: statements, or a prompt."""
+"""``fluvial sql``: runs the given statements over tables and views, or reads them at a prompt.
+
+A single query takes a short path, which imports little. A *script* is a text that may write or may have several statements, and
+goes to `ScriptRunner`. Queries run in a *sandbox*, a separate DuckDB process, which is started early to hide its start-up time.
+"""
 
 import re
 import sys
@@ -26,7 +30,7 @@ PROMPT, CONTINUATION = "sql> ", "...> "
 _MAY_BE_SCRIPT = re.compile(
     r";\s*\S|\b(insert|delete|update|merge|truncate|copy|create|alter|drop|begin|commit|rollback)\b", re.IGNORECASE
 )
-# It usually needs neither Cassandra nor a sandbox.
+# Such an INSERT usually needs neither Cassandra nor a sandbox.
 _INSERT_OF_VALUES = re.compile(r"\s*insert\b[^;]*?\bvalues\b", re.IGNORECASE)
 
 

@@ -23,7 +23,11 @@ from fluvial.stream_apps.plan.views.syntax import walk
 
 
 class SqlCatalogs:
-    """The declarations of one command. It raises like `load_applied_catalog`."""
+    """Reads the applied declarations once, and plans either all of them or only the tables.
+
+    ``wait_seconds`` is set for ``--wait``, which needs the plans of the views that a statement reads. Invalid declarations raise
+    a `FluvialError`.
+    """
 
     def __init__(self, settings: Settings, wait_seconds: float | None = None) -> None:
         self._settings = settings
@@ -52,7 +56,7 @@ class SqlCatalogs:
         return self.complete
 
     def _plan_tables(self) -> Catalog | None:
-        """Return None if Python declarations or settings may refer to other tables or topics."""
+        """Return a catalog without views; None if Python declarations or settings may refer to other tables or topics."""
         settings = self._settings
         declarations = self._declarations
         topics = {settings.kafka.topic(table.topic) for one in declarations for table in one.tables}

@@ -1,4 +1,9 @@
-"""``fluvial sql`` for a text that may write, or may have several statements."""
+"""Runs a text of ``fluvial sql`` that may write (``INSERT``, ``DELETE``), or may have several statements.
+
+Before a write, the table is *protected*: the write is recorded after a snapshot, so that it can be undone. The resulting
+`Protection` has the id that the write's records carry, and a note that tells the user how to undo it. If there is no way back, a
+``DELETE`` needs the user's consent.
+"""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -26,14 +31,14 @@ class ScriptRunner:
     def __init__(self, session: SqlSession, connections: ExitStack) -> None:
         self._session = session
         self._connections = connections
-        # By table and kind. Within a text, such statements are undone together.
+        # The id of each protected write, by table and kind. Within a text, statements with the same id are undone together.
         self._write_ids: dict[tuple[str, str], str] = {}
 
     def run(self, text: str) -> None:
         """Run the statements up to the first that fails.
 
         Raises:
-            FluvialError: one fails. If the form of any is wrong, none has run.
+            FluvialError: a statement fails. If any statement is malformed, none has run.
         """
         statements = read_script(text, self._session.catalog)
         self._check_output(statements)

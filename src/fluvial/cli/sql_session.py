@@ -21,10 +21,17 @@ MAX_ALIGNED_ROWS = 100_000
 
 @dataclass(frozen=True, slots=True)
 class SqlSession:
-    """A deployment, and the options of the command line."""
+    """The deployment and the command-line options with which the statements of one command run.
+
+    Attributes:
+        catalog: the declarations that the statements need. To save time, it may lack the views.
+        catalogs: plans the complete catalog on demand.
+        open_database: returns the connection that runs queries, and opens it at the first call.
+        output: the file for the rows; None for stdout.
+        consent: what the user has agreed to in advance, for deletions.
+    """
 
     settings: Settings
-    #: It may lack the views.
     catalog: Catalog
     catalogs: SqlCatalogs
     open_database: Callable[[], Database]

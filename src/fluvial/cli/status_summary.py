@@ -26,9 +26,10 @@ _VIEW_TITLES = ("VIEW", "STATE", "BEHIND", "% OF A CORE", "CPU SECONDS", "STATE 
 
 
 def format_summary(status: DeploymentStatus, screen: os.terminal_size | None = None, running_command: str = "") -> str:
-    """Format an assessed state for a screen, by default for the terminal. One line stays free for the prompt.
+    """Format a status, with its problems and the states of its views, to fit ``screen`` (by default the terminal).
 
-    A file or pipe gets all problems.
+    One line stays free for the prompt. A file or pipe gets all problems. ``running_command`` describes the command that is
+    changing the deployment, if any.
     """
     has_end = screen is not None or sys.stdout.isatty()
     screen = screen or shutil.get_terminal_size(_WITHOUT_TERMINAL)
@@ -53,7 +54,7 @@ def _format_verdict(status: DeploymentStatus) -> str:
 
 
 def _format_problems(status: DeploymentStatus, width: int, max_lines: int) -> list[str]:
-    """No problem is cut short, because its end has the next step."""
+    """Return the lines of as many problems as fit. No problem is cut short, because its end has the next step."""
     lines: list[str] = []
     for shown, problem in enumerate(status.problems):
         # A command must stay on one line to be copied.

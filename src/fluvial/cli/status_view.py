@@ -1,4 +1,9 @@
-"""The details and the JSON of ``fluvial status``, and its continuous display."""
+"""Formats ``fluvial status --all`` and ``--format json``, and runs the continuous display of ``--watch``.
+
+There are three inputs: ``servers`` are the processes of the local cluster, a `Status` has what Kafka, the registry and Cassandra
+report about themselves, and a `DeploymentStatus` (named ``overview`` or ``view`` here) has the tables, views and problems. In the
+latter, ``aside`` has the sizes of the dead-letter topics, and a server's ``told`` is its short description.
+"""
 
 import contextlib
 import json

@@ -1,4 +1,9 @@
-"""``fluvial storage``: find, verify, back up and restore the files of tables and views."""
+"""``fluvial storage``: find, verify, back up and restore the files of tables and views.
+
+The *storage* is the directory or object store of ``storage.url``. A *snapshot* is a restorable state of all tables and views in
+it, and a *backup* is another folder with copies of snapshots and their files. A *list* is the JSON file that names the files of a
+table's partition. This module has the options and the output; `fluvial.operations` does the work.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -82,7 +87,7 @@ def _verify_backup(settings: "Settings", location: str, checker: "FileChecker") 
 
 
 def _verify_storage(settings: "Settings", checker: "FileChecker") -> list[str]:
-    """Return the warnings about snapshots that it has printed."""
+    """Check the deployment's own files, and raise if any are lost. Damaged snapshots only give warnings, which are returned."""
     from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
     from fluvial.stream_apps.checkpoints.storage import LOST_HINT
 

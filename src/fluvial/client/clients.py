@@ -1,4 +1,7 @@
-"""`Client`, and `AsyncClient` for asyncio."""
+"""`Client`, and `AsyncClient` for asyncio: the classes with which a device sends events to a gateway.
+
+`Client.send` only stores events in an `Outbox`, an SQLite file. A `Sender` in a background thread delivers them from there.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Fits the client's own numbers to a table: it may have a narrow column for them, or none.
+"""Adapts the sequence numbers that the client adds to events to their table, which may have a narrow column for them, or none.
 
-`Client.send` does not wait for the network, so the buffer numbers events without knowing their table. The reasons of
-rejections tell the sender later. A rejected event is not stored, so it can be sent again.
+The client numbers each event, so that a table can tell a duplicate from a second event with equal values. `Client.send` does not
+wait for the network, so the buffer appends the number as the last JSON field without knowing the table. The sender learns from
+the reasons of rejections which *form* the table needs: the "whole" number, a "short" one of 31 bits, or none ("omitted"). A
+rejected event is not stored, so it can be sent again in another form.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ SHORT_NUMBERS = 1 << 31
 
 Form = Literal["whole", "short", "omitted"]
 
-# A number that is too large for its column is not among these: without it, different events could count as duplicates.
+# The reasons which say that a table has no column for the numbers. "Too large" is not among them: without its number, different
+# events could count as duplicates.
 _UNWANTED = re.compile(
     r"unknown field (\S+, )*sequence($|[, ])|sequence: not (an? (?!valid (DECIMAL|\w*INT(EGER)?($| )))|one of )"
 )
@@ -30,7 +33,10 @@ def _format_ending(field: str, number: int) -> str:
 
 
 def protect_own_sequence(field: str, number: int, event: str) -> str:
-    """Return the JSON of an event that the buffer does not number. A final space tells a caller's equal sequence apart."""
+    """Return the JSON of an event that has the caller's own sequence number, made distinct from one that the buffer has numbered.
+
+    If the caller's number happens to equal the buffer's ``number``, a final space keeps `Numbering` from changing it.
+    """
     return event + " " if event.endswith(_format_ending(field, number)) else event
 
 

@@ -1,6 +1,8 @@
 """The client's buffer: events that are not acknowledged yet, in an SQLite file that outlives the process.
 
-A reserve file next to it makes sure that acknowledged events can be deleted even when the disk is full.
+`Outbox` is the queue, which the caller fills and the sender's thread empties, and `BufferFile` its database. The table ``facts``
+has counters and other single numbers by name. A *reserve* file next to the database only occupies disk space. It is deleted when
+the disk is full, so that acknowledged events can still be removed.
 """
 
 from __future__ import annotations
@@ -69,7 +71,8 @@ class Outbox:
 
     If an event lacks ``sequence_field``, it is set to the event's number. Numbers are never reused, so that a
     duplicate can be distinguished from a second event: each new file begins at a random one. ``durability`` "process"
-    survives `kill -9`; "power" also survives a power failure, at the cost of a disk flush per call.
+    survives `kill -9`; "power" also survives a power failure, at the cost of a disk flush per call. It holds at most ``most``
+    events, and ``when_full`` says what `append` does then. The attribute ``name`` is a random id of the file.
     """
 
     def __init__(
@@ -108,7 +111,7 @@ class Outbox:
     def append(self, topic: str, events: Sequence[Mapping[str, Any]], position: int | None = None) -> None:
         """Store events. Afterwards they will be delivered, even if this process is killed.
 
-        ``position``, the sender's position in its own source, is stored in the same transaction as the last event.
+        ``position``, the caller's position in its own source, is stored in the same transaction as the last event.
 
         Raises:
             OutboxFullError: the buffer is full, and ``when_full`` is "refuse". No event is stored.
@@ -353,7 +356,7 @@ class BufferFile:
         return self._db.execute(statement, values)
 
     def executemany(self, statement: str, rows: Sequence[Sequence[Any]]) -> int:
-        """Return how many rows were changed."""
+        """Run a statement for each of ``rows``, and return how many rows of the database were changed."""
         return self._db.executemany(statement, rows).rowcount
 
     @contextmanager

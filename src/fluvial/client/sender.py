@@ -1,4 +1,9 @@
-"""Sends batches from the buffer to a gateway: one at a time, in order, until each is acknowledged."""
+"""Sends batches from the buffer to a gateway: one at a time, in order, until each is acknowledged.
+
+A batch is *settled* once the gateway has accepted or rejected each of its events. Until then it is sent again unchanged, with the
+same idempotency key, so that it is not stored twice. A topic that the gateway refuses is *held* back for a while, so that other
+topics go on. Each event has a number, and `Numbering` adapts its form to the table.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +40,9 @@ BATCH_ERRORS = frozenset({400, 422})
 PROBLEMS = "urn:fluvial:problem:"
 # A smaller batch may succeed: this one did not arrive in time (on a slow connection), or was too large.
 SIZE_ERRORS = frozenset({408, 413})
-# Nothing can be sent until the key or the gateway is changed: …
+# After these responses, nothing can be sent until the key or the gateway is changed.
 CALLER_ERRORS = frozenset({401, 403, 404, 405})
-# … with these, nothing to this topic.
+# These only concern the topic of the batch.
 TOPIC_ERRORS = frozenset({403, 404})
 # The header with the numbers of a batch has at most so many ranges. Many proxies allow 8 kB for all headers.
 MAX_RANGES = 250
@@ -130,9 +135,9 @@ class GatewayConnection:
 
 
 class Sender:
-    """Runs in its own thread. If a gateway fails, it continues with the next one.
+    """Delivers the events of an `Outbox`, in its own thread. If a gateway fails, it continues with the next one.
 
-    Only the gateway that has stored a batch knows its idempotency key. So one that may have it is asked again first.
+    Only the gateway that has stored a batch knows its idempotency key. So a gateway that may have the batch is asked again first.
     """
 
     def __init__(
@@ -253,6 +258,7 @@ class Sender:
         return delay
 
     def _settle(self, batch: list[BufferedEvent], document: dict[str, Any]) -> float | None:
+        """Remove a batch from the buffer as the response says. Events that need another form of number are sent again."""
         places = {r["index"]: r["reason"] for r in document.get("rejected", []) if isinstance(r, dict)}
         rejected = [(w, str(places[i])) for i, w in enumerate(batch) if i in places]
         accepted = [w for i, w in enumerate(batch) if i not in places]

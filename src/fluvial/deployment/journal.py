@@ -1,7 +1,11 @@
-"""The journal: which operation is unfinished, how far it has come, and what it has decided. It is a key of the deployment topic.
+"""The journal records which operation (an edit, resize, restore or undo) is unfinished, how far it is, and what it has decided.
 
-It can be lost with Kafka, so the next command plans from what it observes, and all steps can be repeated. The journal adds what
-no observation shows. What services must do is not here, but in the deployment record.
+It is one key of the deployment topic, which `fluvial apply` writes after each step. It can be lost with Kafka, so the next
+command plans from what it observes, and all steps can be repeated. The journal only adds what no observation shows. What services
+must do is not here, but in the deployment record.
+
+In a resize, workers stop at a numbered mark, the *seal*, and then continue from the seeds of a new *division* of keys among
+tasks.
 """
 
 from dataclasses import asdict, dataclass, replace
@@ -41,13 +45,13 @@ class Operation:
     """An edit, resize, restore or undo, from the user's consent until its last step.
 
     Attributes:
-        command: the one that has begun it, with its options.
-        restore: where its rows come from, until it ``is_handed_over``.
+        command: the command that has begun it, with its options.
+        restore: the arguments of a restore, which say where its rows come from. It is cleared when ``is_handed_over`` is set.
         steps: the descriptions of its steps.
         done: how many of them are done.
         is_handed_over: the services have their instructions, so the rest needs none of the command's options.
-        seal: the seal of a resize, once that is committed.
-        division: the one that this resize has made seeds for.
+        seal: the number of a resize's seal, once the resize is committed.
+        division: the division that this resize has made seeds for.
     """
 
     command: str = APPLY_COMMAND
@@ -73,7 +77,7 @@ class Journal:
     """Reads the journal when it is created. Only the holder of the lease can write. Blocking; raises `FluvialError`.
 
     Attributes:
-        operation: the unfinished one.
+        operation: the unfinished operation, or None.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -98,12 +102,12 @@ class Journal:
         self._store()
 
     def commit_division(self, seal: int, division: Division) -> None:
-        """Decide that the seeds of a division follow a seal. That counts once the running step is recorded."""
+        """Commit a resize: workers will continue from ``seal`` in ``division``. The next `record_step` stores this decision."""
         assert self.operation is not None
         self.operation = replace(self.operation, seal=seal, division=division)
 
     def hand_over(self) -> None:
-        """Note with the running step that the rest needs none of the command's options."""
+        """Note that the remaining steps need none of the command's options. The next `record_step` stores this."""
         self.operation = self.operation and replace(self.operation, restore=None, is_handed_over=True)
 
     def record_step(self) -> None:

@@ -1,4 +1,8 @@
-"""`Fluvial`: one deployment as an object."""
+"""`Fluvial`: the class with which another Python program provisions a deployment, publishes, runs the services, and queries.
+
+An object has two catalogs: ``catalog`` follows from the program's own declaration, and the *applied* one from what is deployed.
+They differ while an edit waits for ``fluvial apply``; publishing and queries then use the applied one.
+"""
 
 import asyncio
 import logging
@@ -354,7 +358,10 @@ class Fluvial:
 
 
 def _load_own_catalog(settings: Settings, declarations: Sequence[Declaration]) -> Catalog:
-    """A mistake in a file that is being edited must not keep a program from starting."""
+    """Return the catalog of the given declarations, or else of the configured files.
+
+    If these files have a mistake, return the applied catalog: a file that is being edited must not keep a program from starting.
+    """
     try:
         return load_catalog(settings, declarations)
     except PipelineError, SchemaError, SettingsError:

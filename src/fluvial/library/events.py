@@ -1,4 +1,8 @@
-"""Events as Python objects or Arrow data, checked and encoded by the rules of the gateway."""
+"""Checks and encodes the events that a program gives to `Fluvial.publish`, by the same rules as the gateway.
+
+Events are dicts or an Arrow-compatible table. They are converted into columns, validated, and encoded as Avro records. If any
+event is invalid, the whole call is refused.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

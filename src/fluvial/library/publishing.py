@@ -1,4 +1,4 @@
-"""Publish a program's events."""
+"""Publishes the events of `Fluvial.publish` and `Fluvial.backfill` to Kafka, with the gateway's checks and pseudonyms."""
 
 import asyncio
 from collections.abc import Callable
@@ -28,7 +28,11 @@ class _Destination:
 
 
 class EventPublisher:
-    """Connects at its first use, and belongs to that event loop until `close`. ``load_catalog`` may block."""
+    """Encodes events in a thread, and publishes them in the order of the calls.
+
+    It connects at its first use, and belongs to that event loop until `close`. ``load_catalog`` returns the deployed
+    declarations, and may block.
+    """
 
     def __init__(self, settings: Settings, load_catalog: Callable[[], Catalog]) -> None:
         self._settings = settings

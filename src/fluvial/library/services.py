@@ -1,4 +1,8 @@
-"""What ``fluvial run`` does, for a thread of a program: it is stopped by cancelling it, and restarts without a new process."""
+"""Runs the worker, the sink and any copiers for the class `Fluvial`, as ``fluvial run`` does for the command line.
+
+Unlike the command, it is stopped by cancelling its task, and restarts without a new process. Each change by ``fluvial apply`` is
+a *revision*. The `Reloader` lets the services follow a revision while they run, or asks for a restart if they cannot.
+"""
 
 import asyncio
 import logging
@@ -46,7 +50,7 @@ async def run_services(settings: Settings, catalog: Catalog, started: Callable[[
 
 
 async def catch_up(settings: Settings, catalog: Catalog) -> None:
-    """Do what ``fluvial run --until-caught-up`` does.
+    """Run the services with the deployed declarations until all present records are processed and written to Cassandra.
 
     Raises:
         FluvialError: a service cannot start, or has failed.

@@ -1,4 +1,4 @@
-"""Run a service in a thread with its own event loop.
+"""Runs a service in a thread with its own event loop, for the class `Fluvial` inside another program.
 
 Services block while they start and compile, and leave tasks of Faust behind. With a loop of their own, neither reaches the
 program, and a program that blocks its loop does not make the worker miss its heartbeats.
@@ -13,7 +13,9 @@ from typing import Any
 
 
 async def run_in_own_loop[T](start: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
-    """Return the result of a coroutine. If the caller is cancelled, cancel the coroutine and wait until it has ended.
+    """Run the coroutine that ``start`` creates in a new thread called ``name``, and return its result.
+
+    If the caller is cancelled, cancel the coroutine and wait until it has ended.
 
     Raises:
         Exception: whatever the coroutine raises, also if it fails while it stops.

@@ -21,7 +21,8 @@ ReadRanges = Callable[[Mapping[int, tuple[int, int | None]]], Iterator[Any]]
 class Clients:
     """The clients, clocks and random numbers of a process.
 
-    Only the function that is named beside a factory calls it. All other code calls that function.
+    Each factory creates a substitute for one client, and is None for the real client. Only the function that is named beside a
+    factory calls it; all other code calls that function.
     """
 
     # --- servers
@@ -34,9 +35,9 @@ class Clients:
     registry: Factory = None  # `open_registry`
     cassandra: Factory = None  # `fluvial.base.cassandra.connect`
     file_client: Factory = None  # `open_file_client`
-    #: Replaces `batch_app` for workers and sinks.
+    #: Replaces `batch_app`, which creates the Faust app of a worker or sink.
     app: Factory = None
-    #: These replace `request_description`, `request_protocols` and `request_deletion`, which use no driver.
+    #: These replace three Kafka requests that use no driver: `request_description`, `request_protocols` and `request_deletion`.
     describe_group: Factory = None
     list_group_protocols: Factory = None
     delete_topics: Factory = None
@@ -54,7 +55,7 @@ class Clients:
     clock: Callable[[], float] = time.monotonic
     #: The seconds since 1970.
     wall_clock: Callable[[], float] = time.time
-    #: Like ``wall_clock``, for ``now()`` in views and the expiry of events. A simulation stops it, so that views come to rest.
+    #: The seconds since 1970, for ``now()`` in views and the expiry of events. A simulation stops it, so that views come to rest.
     sql_clock: Callable[[], float] = time.time
     #: Blocks the calling thread for some seconds.
     sleep: Callable[[float], None] = time.sleep
@@ -62,9 +63,9 @@ class Clients:
     cpu_clock: Callable[[], float] = time.thread_time
     #: The CPU seconds of all threads.
     process_clock: Callable[[], float] = time.process_time
-    #: Like ``cpu_clock``, to find slow views.
+    #: The CPU seconds of the calling thread, as used to find slow views.
     view_clock: Callable[[], float] = time.thread_time
-    #: Replaces `create_cpu_clock`.
+    #: Replaces `create_cpu_clock`, which returns a clock of the calling thread's CPU time that other threads can read.
     create_thread_clock: Callable[[], Callable[[], float]] | None = None
     rng: random.Random = random.SystemRandom()  # noqa: RUF009 -- it has no state
     #: Whether measured costs may decide what is due, and be stored. They differ between runs, so a seed would not repeat one.

@@ -1,7 +1,8 @@
 """Checks that the addresses of a local cluster still lead to its own servers.
 
-All folders prefer the same ports. So when a cluster has stopped, the servers of another folder may answer at its addresses.
-A server is identified by its process: that works alike for all three kinds, and takes no request and no login.
+`fluvial up` runs a cluster for each project folder, and notes its addresses and processes in ``cluster.json``. All these clusters
+prefer the same ports. So when a cluster has stopped, the servers of another folder may answer at its addresses. A server is
+identified by its process: that works alike for all three kinds, and takes no request and no login.
 """
 
 import json
@@ -27,7 +28,9 @@ class _Address:
 
 
 def require_own_servers(settings: Settings, cluster_file: Path) -> None:
-    """Do nothing without a local cluster, or for addresses that the user has replaced.
+    """Check that no foreign process listens where the settings expect a server of the local cluster in ``cluster_file``.
+
+    Nothing is checked without a local cluster, or for addresses that the user has replaced.
 
     Raises:
         ClusterError: another process listens at the address of one of the cluster's servers.
@@ -55,7 +58,10 @@ def require_own_servers(settings: Settings, cluster_file: Path) -> None:
 
 
 def read_own_processes(cluster: Mapping[str, Any], cluster_file: Path) -> dict[str, ProcessId]:
-    """Return the processes in the content of a ``cluster.json``, by server. A copy does not own those of its original."""
+    """Return the processes in ``cluster``, the content of a ``cluster.json``, by server.
+
+    If the cluster's folder is a copy of another one, the processes of the original are left out.
+    """
     processes = _read_processes(cluster)
     original_file = Path(cluster.get("path", cluster_file))
     try:

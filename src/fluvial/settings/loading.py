@@ -1,4 +1,8 @@
-"""Merges the settings from the local cluster, fluvial.toml, the environment and the command line, and validates them."""
+"""Merges the settings from the local cluster, fluvial.toml, the environment and the command line, and validates them.
+
+Later sources in this list override earlier ones. The *local cluster* is the one that `fluvial up` runs in a project's folder. Its
+file ``cluster.json`` has the addresses of its servers.
+"""
 
 import json
 import os
@@ -18,9 +22,10 @@ from fluvial.settings.services import Settings
 
 ENV_PREFIX = "FLUVIAL_"
 CLUSTER_FILE = "cluster.json"
-# Next to it: the value of worker.declarations from `fluvial up FILE`. Unlike the addresses, it outlives `fluvial down`.
+# Next to the cluster's file: the value of worker.declarations from `fluvial up FILE`. Unlike the addresses, it outlives `fluvial
+# down`.
 DECLARATIONS_FILE = "declarations.txt"
-# Next to it: the default of storage.url. It is not in the file, so that it follows a folder that is moved.
+# Next to the cluster's file: the default of storage.url. The path is not stored, so that it follows a folder that is moved.
 STORAGE_FOLDER = "storage"
 # Variables of tools in this repository, not settings of a service.
 NOT_SETTINGS = {
@@ -63,7 +68,7 @@ def load_settings(
     config_file: Path | None = None,
     cluster_file: Path | None = None,
 ) -> Settings:
-    """Return the result of `merge_settings`, after checking that it leads to no servers of another folder.
+    """Return the merged settings (see `merge_settings`), after checking that no foreign server has a local cluster's address.
 
     Raises:
         SettingsError: a name is unknown or a value invalid; the message names the source.
@@ -123,7 +128,7 @@ def merge_settings(
 
 
 def _environment_settings(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings among the variables, by dotted name. Those that Kubernetes adds for a Service are none."""
+    """Return the settings among the variables, by dotted name. Variables that Kubernetes adds for a Service are ignored."""
     names = [name for name in environ if name.startswith(ENV_PREFIX) and name not in NOT_SETTINGS]
     names = [name for name in names if not re.fullmatch(rf"{PROFILE_PREFIX}\w+__\w+", name)]
     services = [name.removesuffix("_SERVICE_HOST") for name in names if name.endswith("_SERVICE_HOST")]

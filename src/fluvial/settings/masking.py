@@ -1,4 +1,4 @@
-"""Finds and hides the secrets among the settings."""
+"""Masks the secrets among the settings for ``fluvial config``, and lists them so that logs can mask them too."""
 
 import json
 from typing import Any

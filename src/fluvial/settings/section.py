@@ -1,4 +1,9 @@
-"""What all sections of the settings have in common."""
+"""`Section`, the base class of each group of settings, such as ``kafka`` or ``worker``.
+
+A section is an immutable pydantic model that rejects unknown names, and URLs in place of paths. A secret ``NAME`` can also be
+given as a file, in the setting ``NAME_file``. Secrets that are read from files are added to `FOUND_SECRETS`, so that logs mask
+them.
+"""
 
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Self

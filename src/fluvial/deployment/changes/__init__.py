@@ -1,7 +1,7 @@
 """Change a deployment: compare the declarations with what is deployed, and plan the rebuilds.
 
 A rebuild gives a view or table a higher generation. Workers then replace its state, while the others continue.
-`fluvial.operations.apply.run` carries a plan out.
+`fluvial.operations.apply` carries the plan out.
 """
 
 from fluvial.errors import FluvialError
@@ -16,6 +16,6 @@ class UnfinishedError(ChangeError):
 
 
 class HarmlessLoss(str):
-    """A loss in a plan that destroys no data, such as rows that readers miss for a while. It needs no snapshot."""
+    """A line of a plan about a loss that destroys no data, such as rows that readers miss briefly. It needs no snapshot."""
 
     __slots__ = ()

@@ -1,4 +1,10 @@
-"""Compare declarations with checkpoints and with the record of rebuilds. No server is contacted."""
+"""Finds the reasons why a deployed view cannot simply continue, so that `fluvial plan` can propose a rebuild.
+
+Declarations are compared with what was read from Kafka before (`Deployed`): the checkpoints, the topics' offsets, and the newest
+rebuild of each view. No server is contacted. A view's *state* is its part of one partition's checkpoint. Its *digest*, or
+fingerprint, is a hash of its plan. Its *description* has the parts of its declaration as texts by name, so that a changed digest
+can be explained to the user. A rebuild's ``raised_by`` is added to ``worker.generation`` to give the view's generation.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -24,7 +30,7 @@ def has_state(view: PlannedView, deployed: Deployed) -> bool:
 
 
 def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
-    """Return why workers cannot continue the deployed state of a view."""
+    """Return the reasons why workers cannot continue the deployed state of a view. The list is empty if they can."""
     digests = list_deployed_digests(view, deployed)
     view = view.as_deployed(digests)
     stored = deployed.description(view.name)
@@ -54,7 +60,7 @@ def list_deployed_digests(view: PlannedView, deployed: Deployed) -> set[str]:
 
 
 def find_state_failures(view: PlannedView, deployed: Deployed) -> list[str]:
-    """Return why workers cannot continue a view, whatever its declaration is."""
+    """Return the reasons for a rebuild that do not depend on the declaration, such as lost checkpoints or deleted records."""
     failures = list(_find_rebuild_failures(view, deployed)) or missed_records(view.name, deployed)
     return failures or [*_find_lost_states(view, deployed), *_find_lost_shuffle(view.name, deployed)]
 
@@ -96,9 +102,9 @@ def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
 
 
 def missed_records(owner: str, deployed: Deployed) -> list[str]:
-    """Return which topics have lost records that the checkpoints of a view need.
+    """Return a reason for each topic in which Kafka has deleted records after the checkpoints of ``owner``, a view or table.
 
-    A running worker may be further, but it would stop at the next rebalance or restart.
+    A running worker may have read past the gap, but it would stop at the next rebalance or restart.
     """
     topics = set()
     for state in deployed.states_by_owner.get(owner, ()):
@@ -109,7 +115,7 @@ def missed_records(owner: str, deployed: Deployed) -> list[str]:
 
 
 def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> list[str]:
-    """Return the differences between two descriptions that are known to differ."""
+    """Return the differences between a stored and a declared description, or a general reason if no part differs."""
     return _list_differences(stored, declared) or [_UNDESCRIBED]
 
 
@@ -145,7 +151,7 @@ def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:
 
 
 def list_removed_views(catalog: Catalog, deployed: Deployed, committed_views: Iterable[str] = ()) -> list[str]:
-    """Return the views that have a state, or at least commits, but are no longer declared."""
+    """Return the views that are no longer declared, but have a state, a rebuild, or commits of workers (``committed_views``)."""
     rebuilds = deployed.deployment.rebuilds
     names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
     names.update(deployed.states_by_owner, committed_views)

@@ -1,7 +1,9 @@
-"""Finds the declarations that services run, also in a deployment that has not stored any. The functions block.
+"""Chooses the declarations that a service runs, and checks that a worker has all applied columns. The functions block.
 
-That is a new deployment, an upgraded one, or one that has lost its deployment topic. Its files may have been edited
-without `fluvial apply`, and those that it has recorded for snapshots may be outdated. So both are compared with the servers.
+Usually, services run the *applied* declarations, which `fluvial apply` has stored in the deployment topic. A new or upgraded
+deployment has none, nor has one that has lost that topic. Then there are two candidates: the local files, which may have been
+edited without `fluvial apply`, and the copies of files that were recorded for snapshots, which may be out of date. Both are
+compared with the schemas in the registry and with the recorded digests of the views' plans.
 """
 
 from collections.abc import Iterator
@@ -34,16 +36,17 @@ class MissedChangeError(ChangeError):
 def require_applied_columns(settings: Settings, catalog: Catalog) -> None:
     """Raise a `MissedChangeError` if a worker lacks a column that gateways accept.
 
-    `fluvial apply` only waits for the members of the group. One that was starting or suspended then must not process records.
+    `fluvial apply` only waits for the members of the group. A worker that was starting or suspended at that time has missed the
+    change, and must not process records.
     """
-    with suppress(TransportError):  # it cannot fetch any records either
+    with suppress(TransportError):  # without Kafka, the worker cannot fetch any records either
         applied = read_applied(settings)
         for table, column in _list_missing_columns(catalog, applied) if applied and applied.is_followed else ():
             raise MissedChangeError(f"table {table} has got the column {column}", hint="restart this worker")
 
 
 def _list_missing_columns(catalog: Catalog, applied: AppliedDeclarations) -> Iterator[tuple[str, str]]:
-    """Yield the applied columns that the tables of a catalog lack, each after the name of its table."""
+    """Yield the table's name and the column's name for each applied column that a catalog lacks."""
     own_texts = [one.sql.lines for one in catalog.declarations if one.sql]
     sources = [one for one in applied.sql if one.lines not in own_texts]
     for table in (table for source in sources for table in parse_sql(source).tables if table.name in catalog.tables):
@@ -57,10 +60,10 @@ def _list_missing_columns(catalog: Catalog, applied: AppliedDeclarations) -> Ite
 
 
 def load_service_catalog(settings: Settings) -> Catalog:
-    """Return the graph of what is deployed, or of the files if nothing is.
+    """Return the catalog of the deployed declarations, or of the local files if nothing is deployed.
 
     Raises:
-        ChangeError: see `choose_matching`.
+        ChangeError: no declarations are stored, and each candidate differs from a deployed table or view.
         FluvialError: Kafka does not answer, or the declarations that are needed cannot be loaded.
     """
     if (applied := read_applied(settings)) is not None:
@@ -76,10 +79,12 @@ def load_service_catalog(settings: Settings) -> Catalog:
 
 
 def choose_matching(settings: Settings, *candidates: Catalog) -> Catalog:
-    """Return the first catalog among those that have the most of the deployed tables and views, and none in another version.
+    """Return the candidate that has the most deployed tables and views; in a tie, the first.
+
+    A candidate is ruled out if it declares a deployed table or view differently.
 
     Raises:
-        ChangeError: there is none.
+        ChangeError: all candidates are ruled out.
         UnconvertedError: `fluvial apply` must convert the deployment first.
     """
     require_converted(settings)
@@ -97,7 +102,7 @@ def _compare(settings: Settings, catalog: Catalog) -> Iterator[tuple[str, bool]]
     """Yield for each table and view that is known to be deployed whether it is declared in that version."""
     if not catalog.tables:
         return
-    with suppress(RegistryUnavailableError), open_registry(settings.registry) as registry:  # it may refuse this user
+    with suppress(RegistryUnavailableError), open_registry(settings.registry) as registry:  # this user may be denied
         for table in catalog.tables.values():
             declared = TableRules.of(catalog.schema_of(table.topic))
             if declared and (latest := TableRules.of(next(read_table_schemas(registry, f"{table.topic}-value"), {}))):

@@ -1,4 +1,9 @@
-"""Read what is deployed: the record of rebuilds, checkpoints, logs and tables."""
+"""Reads from Kafka what is deployed: the record of rebuilds, the newest checkpoints, and the offsets of the topics.
+
+Commands and starting workers compare the result, `Deployed`, with the declarations. This module also deletes checkpoints and
+seeds (the first checkpoints of a rebuild) that are no longer needed. A checkpoint's *manifest* is its index, with one *component*
+for the state of each table or view. A `StateId`, here called a *place*, names a checkpoint's topic, partition and generation.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,7 +25,14 @@ from fluvial.stream_apps.worker.rebuilds import REPLACED_VIEW_PREFIX, drop_moved
 
 
 class StoredOperator(NamedTuple):
-    """The state of an operator in the checkpoint of a partition. ``raised_by`` is that of its rebuild."""
+    """The state of one table or view in the checkpoint of a partition.
+
+    Attributes:
+        raised_by: how far rebuilds have raised the state's generation above ``worker.generation``.
+        fingerprint: the digest of the plan that has computed the state.
+        next_offset: the first offset that the state does not cover.
+        is_left_out: whether the worker does not run it, and only copies the state into each new checkpoint.
+    """
 
     topic: str
     partition: int
@@ -38,7 +50,8 @@ class Deployed:
         deployment: the record of rebuilds.
         logs: the existing topics that workers read, by name.
         manifests: the newest checkpoint of each partition, in the highest generation that workers have used.
-        shuffle_starts: by view, if the shuffle topic was asked for.
+        shuffle_starts: where each view begins in the shared shuffle topic. It is empty unless that topic is among the requested
+            ones.
     """
 
     deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
@@ -53,7 +66,7 @@ class Deployed:
         return self.deployment.worker_generation > max(used)
 
     def log(self, topic: str) -> Log:
-        """Return a topic; one without partitions if it is missing."""
+        """Return the id and offsets of a topic. A missing topic has no partitions."""
         return self.logs.get(topic, Log())
 
     def checkpoints_of(self, topic: str) -> dict[int, Manifest]:
@@ -131,7 +144,7 @@ def read_deployed(settings: Settings, topics: Collection[str]) -> Deployed:
 
 
 def delete_unused_seeds(settings: Settings, deployment: DeploymentRecord) -> None:
-    """Delete the seeds of finished, replaced and interrupted runs. They would keep erased rows, and old files. Blocking.
+    """Delete the seeds that no rebuild needs any more, because they would keep erased rows and old files. Blocking.
 
     Raises:
         TransportError, CheckpointError: Kafka does not answer.
@@ -146,8 +159,8 @@ def delete_unused_seeds(settings: Settings, deployment: DeploymentRecord) -> Non
 def delete_checkpoints(settings: Settings, topics: Sequence[str]) -> None:
     """Delete all checkpoints of some topics, which no worker may be reading. Blocking.
 
-    The lease is checked after their keys are read, and each later writer has keys of its own. So however late the tombstones
-    arrive, they delete nothing that a successor has stored.
+    The command's lease is checked after the record keys of the checkpoints are read, and later checkpoints get other keys. So
+    however late the tombstones arrive, they delete nothing that a later command or worker has stored.
 
     Raises:
         TransportError, CheckpointError: Kafka does not answer.

@@ -1,4 +1,10 @@
-"""Follow the workers' checkpoints until they have caught up with a rebuild."""
+"""Follows the workers' checkpoints until some tables and views have caught up. Commands such as `fluvial apply` poll this.
+
+A *step* is a table or view, and an *operator* is a step in one of the topics that it reads. Changes pass through a view's topics
+in order: its tables' topics, and then the shuffle topic once for each repartition. So the wait has *rounds*, and each round waits
+for the end offsets that its topics have once the round before is over. With a routed table, a round first waits until the router
+has copied the table's own topic (the *origin*) into the task topic.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -32,15 +38,16 @@ AwaitedStep = TableStep | PlannedView
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """What is left of the first step of a rebuild that has not caught up.
+    """The progress of the first table or view that has not caught up.
 
     Attributes:
-        name: that of the view or table.
+        name: the name of the view or table.
         done: the records that it has processed.
         total: all records that it needs to process.
-        is_outdated: whether a worker that knows of the rebuild has left it out.
+        is_outdated: whether a worker has checkpointed the present revision of the deployment without running this step.
         pause: why workers have paused the view, if they have.
-        changed_rows: the work of a view in its unfinished partitions. Most of it may follow the last record of a backlog.
+        changed_rows: how many rows the view has changed in its unfinished partitions. This shows progress even when ``done``
+            stands still, because most of the work may follow the last record of a backlog.
     """
 
     name: str
@@ -57,7 +64,7 @@ class _AwaitedOperator(NamedTuple):
 
 
 class RebuildProgress:
-    """The progress of some steps, each of which comes after those that it reads. Blocking."""
+    """Tracks how far the workers are with some steps. In ``steps``, a view must follow the steps that it reads. Blocking."""
 
     def __init__(self, settings: Settings, deployment: DeploymentRecord, steps: Sequence[AwaitedStep]) -> None:
         self._settings = settings
@@ -67,11 +74,11 @@ class RebuildProgress:
         self._announcer = WaitAnnouncer(settings)
         tables = [step.table for step in steps if isinstance(step, TableStep)]
         tables += [table for step in steps if isinstance(step, PlannedView) for table in step.tables.values()]
-        # By task topic, until their routers have passed the present ends.
+        # The routed tables by task topic. Each is removed once its router has passed the end offsets in `_origin_logs`.
         self._routed_tables = {table.task_topic: table for table in tables if table.division.is_routed}
         origins = [table.topic for table in self._routed_tables.values()]
         self._origin_logs = read_logs(settings, origins) if origins else {}
-        # As of the start of the first round.
+        # The offsets of the current round's topics when that round began.
         self._logs: Mapping[str, Log] = {}
         topics = {awaited.topic for operators in self._rounds for awaited in operators}
         checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
@@ -109,7 +116,7 @@ class RebuildProgress:
             return
         kafka, group = self._settings.kafka, self._settings.worker.group
         positions = GroupProgress(kafka).positions(group, {awaited.topic for awaited in self._rounds[0]})
-        # Without workers, the notes are those of the last ones, which may have had other declarations.
+        # Without workers, the notes in the commits are from the last workers, which may have had other declarations.
         is_current = (
             any(at.notes.bad_range for at in positions) and KafkaAdmin.connect(kafka).describe_group(group).members
         )
@@ -129,7 +136,7 @@ class RebuildProgress:
         return None
 
     def merge_rounds(self) -> None:
-        """Before the first poll: only await the records that the topics have now, not the output that follows from them."""
+        """Await only the records that the topics have now, not the output that follows. Call it before the first poll."""
         self._rounds = [list(dict.fromkeys(chain(*self._rounds)))] if self._rounds else []
 
     def _skip(self) -> None:
@@ -158,7 +165,7 @@ class RebuildProgress:
         return None
 
     def _count_unrouted(self, deployed: Deployed, table: SqlTable) -> int:
-        """The commits of the routers from before a rebuild don't count."""
+        """Return how many awaited records are not in a table's task topic yet. Routers from before a rebuild do not count."""
         name = TableStep(table).name
         ends = self._origin_logs.get(table.topic, Log()).end_offsets
         components = (
@@ -173,6 +180,7 @@ class RebuildProgress:
         return count_unrouted(progress, self._settings, table, dict(enumerate(ends)), generations)
 
     def _backlog(self, deployed: Deployed, name: str, topic: str) -> Backlog:
+        """Return an operator's progress through `_stretches`: the range of offsets that it must read in each partition."""
         if self._stretches is None:
             log = self._logs[topic]
             rebuild = self._deployment.rebuilds.get(name, Rebuild())

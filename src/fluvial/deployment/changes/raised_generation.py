@@ -1,4 +1,9 @@
-"""Record a raised ``worker.generation`` as a rebuild, or refuse it if only `fluvial apply` can do that safely."""
+"""Handles a worker that starts with a higher ``worker.generation`` than the deployment record has.
+
+Raising this setting makes workers compute all tables and views again from Kafka's records. The first such worker records that as
+a rebuild of each view. It refuses if rows would be lost or old rows would stay, because only `fluvial apply` handles these
+safely.
+"""
 
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
@@ -32,7 +37,7 @@ LEASE_WAIT_SECONDS = 10.0
 
 
 def record_raised_generation(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> DeploymentRecord:
-    """Return the record for a worker whose generation is above the recorded one. The first such worker writes it. Blocking.
+    """Return the deployment record for a raised generation, after storing it unless another process was quicker. Blocking.
 
     Raises:
         ChangeError: computing everything again would discard stored rows, or leave old rows of a view.
@@ -67,7 +72,7 @@ def record_raised_generation(settings: Settings, catalog: Catalog, deployment: D
 
 
 def _hold_lease(settings: Settings) -> AbstractContextManager[object]:
-    """A worker inside a command has its lease."""
+    """Take the lease, unless the worker runs inside a command that already holds it."""
     return nullcontext() if CURRENT_LEASE.get() else hold_command_lease(settings, "fluvial worker", LEASE_WAIT_SECONDS)
 
 
@@ -75,9 +80,9 @@ def _plan_view(view: PlannedView, deployed: Deployed) -> Rebuild:
     """Return the rebuild of a view that has no rows yet.
 
     Raises:
-        ChangeError: it has some. New rows can have other ids, so they would stand beside the old ones. And the worker would
+        ChangeError: the view has rows. New rows can have other ids, so they would stand beside the old ones. And the worker would
             delete the old checkpoints, which may be the only copy of records that Kafka has deleted.
-            Or it would lack such records.
+            It is also raised for a new view that would lack such records.
     """
     generation = deployed.deployment.worker_generation
     if has_state(view, deployed):

@@ -1,4 +1,8 @@
-"""The record of a view's rebuild, and the digests that it replaces."""
+"""Creates the entry of the deployment record that tells workers to compute a view again.
+
+A *digest* is a hash of a view's plan. The entry has the new digest and the replaced ones, by which an old declaration of the view
+can be recognised later.
+"""
 
 from collections.abc import Iterable
 
@@ -7,14 +11,19 @@ from fluvial.deployment.changes.deployed import Deployed
 from fluvial.stream_apps.plan.digests import DIGEST
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
-# So many earlier declarations of a view are recognised as outdated.
+# How many replaced digests of a view are remembered.
 EARLIER_DIGESTS = 20
 
 
 def plan_view_rebuild(
     view: PlannedView, deployed: Deployed, raised_by: int, tables: Iterable[RebuildInput]
 ) -> ViewRebuild:
-    """Return the rebuild of a view."""
+    """Return the entry for a rebuild of a view. Nothing is stored.
+
+    Args:
+        raised_by: is added to ``worker.generation`` to give the view's new generation.
+        tables: the topics that the view reads again, with their offsets.
+    """
     return ViewRebuild(
         view.digest, raised_by, earlier_digests=_list_earlier_digests(view.name, deployed), inputs=tuple(tables)
     )

@@ -1,4 +1,8 @@
-"""Let sinks skip the rows of another declaration than the one that their table has."""
+"""Filters with which a sink ignores the records of a result topic that belong to another version of a view.
+
+While a view is rebuilt, its result topic has rows of both the old and the new declaration, but its Cassandra table fits only one.
+Each row has a *version*, which combines its generation and its source offset into one number.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -15,9 +19,9 @@ from fluvial.sinks.app import MakeDeadLetters
 def skipping_replaced_rows(
     dead_letters: MakeDeadLetters, schema: Mapping[str, Any], generation: int, schemas: SchemaSource
 ) -> MakeDeadLetters:
-    """Return ``dead_letters`` without those of undecodable rows below ``generation``: a rebuild replaces these rows.
+    """Wrap the function ``dead_letters``, so that it makes no dead letters for undecodable rows below ``generation``.
 
-    ``schema`` is that of the result topic.
+    A rebuild replaces these rows anyway. ``schema`` is the Avro schema of the result topic.
     """
     if not generation:
         return dead_letters
@@ -36,7 +40,10 @@ def skipping_replaced_rows(
 def select_versions(
     schema: Mapping[str, Any], versions: range, schemas: SchemaSource
 ) -> Callable[[RecordColumns], Mask]:
-    """Return a `SinkTopic.select_rows` for some versions. It also selects unreadable records, for their dead letters."""
+    """Return a function that marks the records of a batch whose versions are in a range.
+
+    It also marks unreadable records, so that the sink makes dead letters of them.
+    """
     fields = [field for field in schema["fields"] if field["name"] in ("generation", "source_offset")]
     decoder = Decoder({**schema, "fields": fields}, schemas)
 

@@ -1,4 +1,9 @@
-"""What workers and sinks do about changes: leave out what `fluvial apply` is altering, and notice new revisions."""
+"""Lets running workers and sinks follow the changes of `fluvial apply`.
+
+The deployment record lists each rebuilt table and view, and has a *revision* that grows whenever services must react. These
+functions say which tables and views a service must *leave out* (not run for now), build settings without them, and wait for the
+next revision. The *configured* tables and views are those that the setting ``worker.pipelines`` selects.
+"""
 
 import asyncio
 import logging
@@ -54,12 +59,12 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
 
 
 def left_out_by_workers(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> dict[str, str]:
-    """Like `left_out`, but also with those whose Python code this machine lacks."""
+    """Return the tables and views that a worker must not run: those of `left_out`, and those whose Python code it lacks."""
     return select_unavailable(settings, catalog) | left_out(settings, catalog, deployment)
 
 
 def select_unavailable(settings: Settings, catalog: Catalog) -> dict[str, str]:
-    """Return the configured ones among `Catalog.unavailable`."""
+    """Return the configured tables and views whose Python code this machine lacks, each with the reason."""
     selection = settings.worker.pipelines
     names = {TableStep(table).name for table in catalog.select_tables(selection)}
     names.update(view.name for view in catalog.select_views(selection))
@@ -67,7 +72,7 @@ def select_unavailable(settings: Settings, catalog: Catalog) -> dict[str, str]:
 
 
 def require_runnable(reasons: Mapping[str, str]) -> None:
-    """Raise a `ChangeError` if one of the functions above has returned anything."""
+    """Raise a `ChangeError` for the first of ``reasons``, which says by name why tables and views are left out."""
     for name, reason in reasons.items():
         raise ChangeError(f"cannot run {name}: {reason}", hint=f"use the applied Python files, or {APPLY_HINT}")
 
@@ -85,7 +90,7 @@ def settings_without(settings: Settings, catalog: Catalog, owners: Collection[st
 
 
 def settings_with_only(settings: Settings, names: Collection[str]) -> Settings:
-    """Return settings that select some tables or views: at least one."""
+    """Return settings that select only the named tables and views. ``names`` must not be empty, which would select all."""
     worker = settings.worker.model_copy(update={"pipelines": ",".join(names)})
     return settings.model_copy(update={"worker": worker})
 
@@ -99,7 +104,10 @@ async def wait_for_revision(settings: Settings, revision: int) -> str:
 
 
 async def watch_deployment(settings: Settings) -> AsyncGenerator[tuple[DeploymentRecord, AppliedDeclarations | None]]:
-    """Yield the result of `read_revision` at first, and whenever it may have changed. It outlasts failures of Kafka."""
+    """Yield the deployment record and the applied declarations: at first, and whenever they may have changed.
+
+    It retries while Kafka fails.
+    """
     admin = KafkaAdmin.connect(settings.kafka, ANSWER_SECONDS)
     topic = settings.kafka.topic(deployment_topic(settings.worker.group))
     place = topic, 0
@@ -128,7 +136,11 @@ def describe_unavailable(rebuild: Rebuild) -> str:
 
 
 def _mismatch(declared: PlannedView | TableStep, rebuild: Rebuild) -> str:
-    """The applied text has another plan after an upgrade of DuckDB."""
+    """Return why a declaration cannot run with its recorded rebuild, or "" if it can.
+
+    Raises:
+        CheckpointError: the plan differs because the view was deployed with another version of DuckDB.
+    """
     if reason := describe_unavailable(rebuild):
         return reason
     if declared.digest == rebuild.digest or (

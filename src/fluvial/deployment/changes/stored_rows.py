@@ -1,4 +1,8 @@
-"""What the rows in Cassandra tell about a deployment. All methods block."""
+"""Reads the Cassandra tables of views for commands that plan, apply or compare a change. All methods block.
+
+A view's *layout* describes its columns and keys, and is stored in its table's comment. A row's *version* combines its generation
+and its source offset, and is its write timestamp.
+"""
 
 from collections.abc import Iterable, Iterator
 from functools import cached_property
@@ -37,12 +41,12 @@ class KeyspaceReader:
         return self._layouts.get(name)
 
     def has_columns(self, name: str, columns: Iterable[str]) -> bool:
-        """Return whether a table has all of some columns. Its layout is the last thing that an alteration changes."""
+        """Return whether a table has all of some columns. Its layout cannot tell, because an alteration updates that last."""
         table = self._definitions.find(name)
         return table is not None and all(column in table.columns for column in columns)
 
     def compare_table(self, spec: TableSpec, generation: int) -> TableChange:
-        """Return what a table needs for rows of this generation or a higher one."""
+        """Return how a table must be altered to match ``spec``, before it gets rows of ``generation`` or a higher one."""
         return compare_table(self.session, self.keyspace, self._definitions.find(spec.name), spec, generation)
 
     @cached_property
@@ -50,12 +54,12 @@ class KeyspaceReader:
         return TableDefinitions(self.session, self.keyspace)
 
     def scan_view(self, name: str, columns: Iterable[str] = ()) -> Iterator[pa.Table]:
-        """Yield the primary keys, versions and some columns of a view's rows; see `scan_versions`."""
+        """Yield the primary keys, versions and some columns of all rows of a view, in batches. A missing view yields nothing."""
         if name in self._layouts:
             yield from scan_versions(self.session, self.keyspace, self._layouts[name], columns)
 
     def highest_generation(self, name: str) -> int | None:
-        """Read the whole table of a view; return None if it has no rows."""
+        """Return the highest generation among the rows of a view, or None if it has no rows. This reads the whole table."""
         generations = [generation_of(int(numbers(rows, VERSION).max())) for rows in self.scan_view(name)]
         return max(generations, default=None)
 

@@ -1,4 +1,9 @@
-"""Counts the dead letters that are neither redriven nor discarded. It is quick enough for ``fluvial status``."""
+"""Counts the *open* dead letters: those that are neither redriven nor discarded. It is quick enough for ``fluvial status``.
+
+A *resolution* is a record in a separate topic which says that a letter was handled, or is open again. Letters and resolutions are
+reduced to *summaries*, arrays with one row of hashes for each record, which are kept between counts. A *queue* is a dead-letter
+topic.
+"""
 
 import asyncio
 from collections import Counter
@@ -24,14 +29,15 @@ from fluvial.stream_apps.plan.graph import DEAD_LETTER
 MAX_LETTERS = 500_000
 _NUMBERS = ("partition", "offset", "timestamp")
 _TEXTS = ("topic", "error_type", "error_message")
-# The columns of a summary. ``_RESOLUTION`` is the hash of a `resolution_key`, and ``_IDENTITY`` that of what repetitions have in
-# common. A resolution has ``_IS_OPEN`` in its place. ``_ERROR`` is the hash of a letter's type of error.
+# The columns of a summary. ``_RESOLUTION`` hashes the key by which a resolution names its letter. ``_IDENTITY`` is a hash that is
+# equal for repetitions of a letter; the row of a resolution has the flag ``_IS_OPEN`` there instead. ``_ERROR`` is the hash of a
+# letter's type of error.
 _OFFSET, _RESOLUTION, _IDENTITY, _ERROR = range(4)
 _IS_OPEN = _IDENTITY
 # How `resolution_value` begins for a letter that is open again. Parsing each value would take too long.
 _OPEN_PREFIX = b'{"state": "open"'
 _NO_RECORDS = np.zeros((0, 4), np.int64)
-# Each costs a read of its example.
+# How many types of errors are listed. The example of each costs one read from Kafka.
 MAX_REASONS = 20
 
 
@@ -57,7 +63,7 @@ class OpenLetterCounter:
         self._open_letters: dict[PartitionId, I64] = {}
 
     def count(self, queues: Collection[str], schemas: SchemaSource) -> dict[str, int]:
-        """Return the numbers of some dead-letter topics that have any, by their names without the suffix.
+        """Return the number of open letters in each of ``queues`` that has any, by the queue's name without its suffix.
 
         Raises:
             FluvialError: Kafka or the registry does not answer.

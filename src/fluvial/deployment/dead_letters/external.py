@@ -1,4 +1,9 @@
-"""Dead letters of external topics. A redrive converts them again, because fluvial never writes to their source."""
+"""Checks and converts the dead letters of external topics, for a redrive.
+
+The copier converts the records of an external topic, which another system owns, into a topic of fluvial. Its dead letters keep
+the original record, and name as their topic the copy's name plus `SOURCE_SUFFIX`. fluvial never writes to an external topic, so a
+redrive cannot send such a record back. It converts the record again, and publishes the result to the copy.
+"""
 
 from fluvial.base.transport.messages import PlainRecord, columns_of
 from fluvial.base.transport.registry import Registry
@@ -33,7 +38,7 @@ class ExternalLetters:
         return RedriveFailure(f"{errors[0].stage}, {errors[0].error_type}", errors[0].message) if errors else None
 
     def convert(self, letter: StoredDeadLetter) -> Conversion:
-        """Return what the record of a letter becomes now."""
+        """Return the events, or the errors, that the record of a letter gives under the current declarations."""
         record = letter.record
         if record.topic not in self._converters:
             topic = self._topics[record.topic]

@@ -1,8 +1,8 @@
 """The details of a dead letter: its payload, decoded as far as possible, and whether it would be accepted now.
 
-It is decoded and validated by the current schemas and settings, as a worker would. The partial decoder, which is for
-people and not for workers, limits every value by the available bytes, and lists and nesting by constants, so that
-hostile data cost nothing.
+The commands of `fluvial dead-letters` use this. The record is decoded and validated by the current schemas and settings, as a
+worker would do it. A *datum* is one Avro value without the schema id before it. The partial decoder, which is for people and not
+for workers, limits every value by the available bytes, and lists and nesting by constants, so that hostile data cost nothing.
 """
 
 import json
@@ -118,7 +118,7 @@ class DeadLetterCheck:
 def dead_letter_details(
     log: DeadLetterLog, registry: Registry, check: DeadLetterCheck, topic: str, at: tuple[int, int]
 ) -> list[DeadLetterDetails]:
-    """Return the dead letter of a record. There can be several if the topic was recreated and reused the offset.
+    """Return the details of the record ``at`` a partition and offset. There can be several if the topic was recreated.
 
     Raises:
         DeadLetterError: the record has no dead letter.
@@ -171,7 +171,10 @@ def _verdict(letter: StoredDeadLetter, check: DeadLetterCheck) -> tuple[str, boo
 
 
 def _decode_json(letter: StoredDeadLetter) -> tuple[str, PartialDatum | None] | None:
-    """Return the same as `decode_payload` for an MQTT message, a report or JSON of an external topic; otherwise None."""
+    """Return the format's name and the fields of a payload that is JSON; None if the payload is to be decoded as Avro.
+
+    JSON is tried for MQTT messages, for reports of rows that a view leaves out, and for records of external topics.
+    """
     is_message = letter.stage == RECEIVE_STAGE
     if not (is_message or letter.is_report or letter.record.topic.endswith(SOURCE_SUFFIX)):
         return None
@@ -231,6 +234,8 @@ def read_partial(datum: bytes, schema: Any) -> PartialDatum:
 
 
 class _PartialReader:
+    """Reads Avro values one by one, and raises `_StopError` at invalid or excessive data. ``at`` is the next byte's index."""
+
     def __init__(self, datum: bytes) -> None:
         self._datum = datum
         self.at = 0

@@ -1,6 +1,8 @@
-"""Dead letters: their records, states, filters and summaries, and reading them from Kafka.
+"""Reads dead letters from Kafka, and has the types with which commands filter, summarize and redrive them.
 
-A `Resolution` records that one was redriven or discarded, or that a rebuilt table has taken its record in.
+A dead letter is a record that could not be processed, kept with the error in the topic ``TOPIC.dead-letter``. Its *stage* names
+the part of processing that has failed. A letter is never changed. Instead, a `Resolution` in a separate topic records that it was
+redriven (sent again) or discarded, or that a rebuilt table has accepted its record. Without a resolution, a letter is *open*.
 """
 
 import json
@@ -96,12 +98,12 @@ class StoredDeadLetter:
 
     @property
     def identity(self) -> tuple[RecordId, str]:
-        """What its repetitions have in common. One refresh of a view can report many groups."""
+        """The value that is equal for repetitions of a letter. Reports include their message, as one record can cause many."""
         return self.record, self.error_message if self.is_report else ""
 
     @property
     def unsendable_reason(self) -> RedriveFailure | None:
-        """Why it has no record that could be sent again, if so."""
+        """Why the letter has no record that could be sent again; None if it has one."""
         if self.is_report:
             return RedriveFailure(
                 f"aggregate, {self.error_type}",
@@ -137,8 +139,8 @@ class StoredDeadLetter:
 class Resolution:
     """How a dead letter was handled: when (epoch ms), why (discarded), and how often so far (redriven).
 
-    ``changed_in`` has the generations of its table that have taken the record in and lost it again, by turns. It counts as
-    discarded while the table has it, and is open otherwise.
+    A rebuild can make a table accept the record, and a later one can drop it again. ``changed_in`` has the table's generations in
+    which these happened, by turns. The letter counts as discarded while the table has the record, and as open otherwise.
     """
 
     state: Literal["redriven", "discarded", "open"]
@@ -149,7 +151,7 @@ class Resolution:
 
     @property
     def is_from_rebuilds(self) -> bool:
-        """Whether no operator has handled the letter."""
+        """Whether only rebuilds have changed the letter's state, and no user has redriven or discarded it."""
         return self.state == "open" or bool(self.changed_in)
 
 
@@ -234,7 +236,10 @@ class Deduplicator:
 
 @dataclass(slots=True)
 class DeadLetterGroup:
-    """Dead letters of one topic, stage and error type (optionally also partition), counted by state."""
+    """Dead letters of one topic, stage and error type (optionally also partition), counted by state.
+
+    ``first`` and ``last`` are the least and the greatest timestamp of their records. ``example`` is the cause of one letter.
+    """
 
     topic: str
     stage: str

@@ -1,4 +1,8 @@
-"""Passes the bad ranges of a topic: all records that it has now, in all partitions. Functions block."""
+"""Measures the ranges that `fluvial dead-letters discard --bad-range` lets services pass. Functions block.
+
+A service pauses a partition at a *bad range*: a stretch with too many invalid records. To *pass* it means to go on anyway, and to
+make dead letters of these records. The passed range covers all records that the topic has now, in all partitions.
+"""
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -14,7 +18,7 @@ from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX
 
 
 def measure_ranges(kafka: KafkaSettings, log: DeadLetterLog, names: Iterable[str], reason: str) -> list[PassedRange]:
-    """Return what there is to pass in some topics, and in their external sources.
+    """Return a range up to the present end of each named topic, and of its external source. ``reason`` is the user's.
 
     Raises:
         DeadLetterError: a topic has no dead-letter topic, or no records were ever read from it.
@@ -26,7 +30,7 @@ def measure_ranges(kafka: KafkaSettings, log: DeadLetterLog, names: Iterable[str
 
 
 def _list_topics(kafka: KafkaSettings, log: DeadLetterLog, name: str) -> Iterator[tuple[str, str]]:
-    """Yield the name in dead letters, and the name in Kafka."""
+    """Yield the topics that a name stands for, each as a pair of its name in dead letters and its name in Kafka."""
     queues = log.topics([name])
     topic = kafka.topic(name.removesuffix(SUFFIX))
     if not topic.endswith(SOURCE_SUFFIX):

@@ -1,8 +1,9 @@
-"""Sending dead letters again and marking them as handled, in one transaction.
+"""Redrives dead letters (sends their records again) or discards them, for `fluvial dead-letters`.
 
-All redrives and discards use the same transactional id. A new one therefore fences the previous one, and Kafka aborts
-its open transaction before the resolutions are read. So committed letters are marked, and marked letters are never sent
-again.
+A letter is *marked* as handled by a *resolution*, a record in a separate topic that is written in the same transaction as the
+redriven record. A letter without one is *open*. All redrives and discards use the same transactional id. A new one therefore
+fences the previous one, and Kafka aborts its open transaction before the resolutions are read. So committed letters are marked,
+and marked letters are never sent again.
 """
 
 import asyncio
@@ -55,8 +56,8 @@ OPEN: frozenset[str] = frozenset({"open", "failed again"})
 class RedriveOutcome:
     """What a redrive or discard did, or would do. Each selected dead letter counts once.
 
-    The others are skipped: ``failing`` would fail again (number and example by stage and error), ``exhausted`` have
-    reached the maximum number of attempts, ``refused`` were rejected by Kafka (reason by record).
+    ``handled`` were redriven or discarded. The others are skipped: ``failing`` would fail again (number and example by stage and
+    error), ``exhausted`` have reached the maximum number of attempts, ``refused`` were rejected by Kafka (reason by record).
     """
 
     handled: int = 0
@@ -76,7 +77,7 @@ class RedriveOutcome:
 
 
 class DeadLetterChecker(Protocol):
-    """Checks whether dead letters of one topic would fail again; see `DeadLetterCheck`."""
+    """Returns for each of some dead letters of one topic why it would fail again, or None if it would not."""
 
     def failures(self, letters: Sequence[StoredDeadLetter]) -> Sequence[RedriveFailure | None]: ...
 

@@ -1,6 +1,8 @@
-"""The locks that keep redrives away from a table while a rebuild may take in the records of its dead letters.
+"""The locks that forbid redrives into a table while it is rebuilt.
 
-They are in the topic of the resolutions, which every redrive may read. Functions block, and raise `TransportError`.
+A rebuild reads the table's records again, and may now accept some that have dead letters. A redrive at the same time would add
+these records twice. The locks are stored in the topic that records which dead letters were handled, because every redrive may
+read it. Functions block, and raise `TransportError`.
 """
 
 import json
@@ -20,8 +22,9 @@ class RedriveLock:
 
     Attributes:
         generation: the generation that the table has after the rebuild.
-        letter_offsets: the end of each partition of the dead-letter topic when the rebuild began. The letters before it are
-            settled when the seeds are made, and later ones when the lock is released.
+        letter_offsets: the end of each partition of the dead-letter topic when the rebuild began. If the table accepts the record
+            of an earlier letter, that letter is closed when the seeds (the rebuild's first checkpoints) are made. Later letters
+            are checked when the lock is released.
         horizon_ms: the seeds lack the events before this time, because they have expired.
     """
 

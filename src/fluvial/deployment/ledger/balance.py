@@ -1,6 +1,8 @@
-"""The ledger: what became of every record of every source partition, as of the newest checkpoints.
+"""Reads the ledger from the newest checkpoints: what became of every record of every source partition.
 
-An audit compares it with the log and with the topics of dead letters.
+Each table and view counts its records by outcome: aggregated, duplicate, filtered, dead-lettered, or a mark without a value.
+These counts are stored in the *manifest*, the index of a checkpoint. An audit compares them with the log and with the topics of
+dead letters.
 """
 
 from collections.abc import Mapping
@@ -45,7 +47,7 @@ class LedgerLine(LedgerCounts):
 
 
 def has_published(counts: Mapping[str, int], end: int) -> bool:
-    """Return whether an operator that has read the records before an offset has published their rows, by its ledger."""
+    """Return whether a table or view that has read up to offset ``end`` has also published the rows, by its ledger ``counts``."""
     return not counts.get("holds_rows") or counts.get("published_before", 0) >= end
 
 

@@ -1,11 +1,18 @@
-"""The counts that the ledgers of a partition and of a whole topic have in common."""
+"""The counts of the ledger, which accounts for every record that a table or view has read.
+
+The ledger of one partition and the ledger of a whole topic both extend this class.
+"""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerCounts:
-    """What became of some records in one table or view. The counts of partitions can be added."""
+    """What became of some records in one table or view. The counts of partitions can be added.
+
+    Each of the ``records`` must have exactly one outcome: it is a mark, was used (``aggregated``), repeated an earlier event,
+    became a dead letter, or was left out by a filter.
+    """
 
     records: int
     # Records without a value, such as those that refresh views or erase an id.

@@ -1,9 +1,11 @@
-"""Find the views that are known to differ from their SELECT, because records are lost to them.
+"""Finds the views that are known to differ from their SELECT, because they lack records. Status reports and plans show them.
 
-Whoever accepts a loss records it: `fluvial apply` in the rebuild, a worker in its checkpoint, a copier in its position, and a
-sink in the topic of the deployment. All but the copier's belong to one generation of the view, so a rebuild ends them.
-A view also lacks what its stored tables lack, which their histories say.
-A loss that nobody has accepted yet keeps its view from running, and shows in the first offsets of the log.
+A *gap* is a range of records that Kafka has deleted before a service read them. A gap stops the view until a user *accepts* the
+loss, and until then it only shows in the first offsets of the log. An accepted loss is recorded: by `fluvial apply` in the view's
+rebuild, by a worker in its checkpoint, by a copier in its position, and by a sink in the deployment topic. All but the copier's
+belong to one generation of the view, so a rebuild ends them.
+
+A view also lacks whatever its stored tables lack, which the *history* in each table's checkpoint says.
 """
 
 from collections import Counter
@@ -37,7 +39,7 @@ CASSANDRA_LOSS = "that Cassandra has lost"
 
 @dataclass(frozen=True, slots=True)
 class IncompleteView:
-    """A view, and what it lacks. It ``is_stopped`` by a gap that nobody has accepted yet."""
+    """A view, and descriptions of what it ``lacks``. It ``is_stopped`` if it has a gap that nobody has accepted yet."""
 
     view: str
     lacks: tuple[str, ...]
@@ -141,7 +143,7 @@ def _describe_router_gaps(settings: Settings, views: Sequence[PlannedView]) -> d
 
 
 def describe_losses(rebuild: Rebuild) -> list[str]:
-    """Return what the table of a view lacks because of its last rebuild, or until that has ended."""
+    """Return what a view's Cassandra table lacks because of its last rebuild, or until that rebuild has ended."""
     losses = [loss for loss in rebuild.losses if loss.kind != "former" or rebuild.is_unfinished]
     described_topics = {loss.topic for loss in losses}
     # A rebuild without recorded losses only says where it starts.
@@ -168,7 +170,7 @@ def describe_worker_gaps(view: str, generation: int, manifests: Mapping[StateId,
 def describe_table_lacks(
     settings: Settings, view: PlannedView, generation: int, manifests: Mapping[StateId, Manifest]
 ) -> Iterator[str]:
-    """Yield what one generation of a view lacks because its tables, or its forks of them, do. Blocking."""
+    """Yield what one generation of a view lacks because its tables, or its own copies of them, do. Blocking."""
     for name, table in view.tables.items():
         own_manifests = [manifest for place, manifest in manifests.items() if place.topic == view.table_topics[name]]
         histories = [history for one in own_manifests if (history := _read_history(one, view.name, generation))]

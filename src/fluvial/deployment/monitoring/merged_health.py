@@ -1,4 +1,7 @@
-"""One port for the health and the metrics of several processes of this machine."""
+"""Serves /metrics, /healthz and /readyz on one port for a service that runs as several processes of this machine.
+
+Each process has a health server of its own on a loopback port. This server asks all of them, and merges their answers.
+"""
 
 import json
 from collections.abc import Iterable, Sequence
@@ -21,9 +24,10 @@ ANSWER_SECONDS = 8.0
 
 
 class MergedMonitoringServer(HealthServer, Collector):
-    """Is alive or ready if all processes are, and has their metrics with the label ``process``.
+    """Is alive or ready if all processes are, and serves their metrics with the added label ``process``.
 
-    The lag for autoscalers is their sum instead. ``ports`` has the current loopback port of each, or 0.
+    The consumer lag that autoscalers read is summed over the processes instead. ``ports`` has the current loopback port of each
+    process, or 0 while it has none.
     """
 
     def __init__(self, settings: WatchSettings, ports: Sequence[int]) -> None:

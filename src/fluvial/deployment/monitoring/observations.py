@@ -1,4 +1,8 @@
-"""What is observed of a deployment, as plain frozen values. ``/v1/status`` returns them as JSON."""
+"""The status of a deployment as plain frozen values, which `fluvial status` prints and ``/v1/status`` returns as JSON.
+
+`DeploymentStatus` contains all the others. In class names such as `TopicView`, the suffix "View" means an observation of that
+thing, not a materialized view. A *ledger* counts what became of every record that a table or view has read.
+"""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
@@ -26,7 +30,7 @@ INSTANTS = frozenset({"at", "complete_through"})
 
 @dataclass(frozen=True, slots=True)
 class ServerView:
-    """Kafka, the registry or Cassandra: whether it works, and a short description or the reason."""
+    """Kafka, the registry or Cassandra: whether it works (``ok``), and a short description or the reason (``told``)."""
 
     name: str
     ok: bool
@@ -43,7 +47,10 @@ class ServerView:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Something that needs attention, and what to do. `fluvial doctor` adds why, and shows any ``details`` in its place."""
+    """Something that needs attention: ``what`` is wrong, what to ``do``, and ``why`` it matters.
+
+    `fluvial status` shows the first two. `fluvial doctor` adds ``why``, and shows any ``details`` instead of the problem itself.
+    """
 
     what: str
     do: str = ""
@@ -60,9 +67,10 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """The results of the slower checks. ``missing_parts`` are the problems that declarations have until they are deployed.
+    """The results of the slower checks.
 
-    ``open_dead_letters`` are counted by the topic of their records, if there are any.
+    ``missing_parts`` are the declared topics, schemas and tables that the servers lack, which is normal until they are deployed.
+    ``open_dead_letters`` counts the letters that are neither redriven nor discarded, by the topic of their records.
     """
 
     problems: tuple[Problem, ...] = ()
@@ -171,7 +179,12 @@ class TableView:
 
 @dataclass(frozen=True, slots=True)
 class DeploymentStatus:
-    """The state of the whole deployment at one time (``at``, epoch ms). Values from unavailable servers are empty."""
+    """The state of the whole deployment at one time (``at``, epoch ms). Values from unavailable servers are empty.
+
+    ``ways`` has the topics that each view reads and writes, and ``aside`` the sizes of the dead-letter topics. ``tables`` are the
+    Cassandra tables of views, and ``stored_tables`` the declared input tables. ``unapplied_files`` are local declarations that
+    differ from the applied ones.
+    """
 
     at: int
     seconds_since_last: float | None = None

@@ -1,8 +1,9 @@
-"""The state of the whole deployment: topics, rates, lag, ledger, tables, servers; cheap enough for every few seconds.
+"""Observes a whole deployment for `fluvial status` and the API: topics, rates, lag, ledger, tables and servers.
 
-Kafka, the registry, Cassandra and the checkpoints are queried in parallel, each with a timeout, so that one that is
-down does not hide the others. A `DeploymentObserver` keeps its connections and the previous state; the first state has no
-rates.
+An observation is cheap enough to repeat every few seconds. In this module, ``view`` is often an observation (`DeploymentStatus`),
+and ``facts`` are Kafka's offsets and groups. The servers and the checkpoints are queried in parallel, each with a timeout, so
+that one that is down does not hide the others. A `DeploymentObserver` keeps its connections and the previous state; the first
+state has no rates.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -143,7 +144,10 @@ class DeploymentObserver:
         return assess(replace(view, servers=servers, tables=self._tables))
 
     def observe_once(self, max_sampled_tables: int) -> DeploymentStatus:
-        """Return the state without the servers, and not yet assessed. It takes some seconds if a view may be behind.
+        """Return one status, without the health of the servers and without the list of problems that `assess` adds.
+
+        It takes some seconds if a view may be behind. With more than ``max_sampled_tables`` result tables, their rows are not
+        sampled.
 
         Raises:
             FluvialError: Kafka does not answer, or refuses a request.
@@ -247,7 +251,7 @@ class DeploymentObserver:
         )
 
     def _find_members(self, facts: KafkaState, group: str) -> GroupState:
-        """The group of a router only stores offsets. Workers run it."""
+        """Return the group whose members do a group's work. A router's group only stores offsets, and workers run the router."""
         return facts.groups[self._settings.worker.group if self._group_roles[group] == "worker" else group]
 
     def _list_notes(self, facts: KafkaState, groups: Iterable[str]) -> Iterator[ServiceNotes]:

@@ -1,4 +1,9 @@
-"""What services say in their commits: which topics they have paused at a bad range, and which tasks keep failing."""
+"""Reads the notes that services attach to their offset commits, for `fluvial status`.
+
+A note says that the service has paused a partition at a *bad range* (a stretch with too many invalid records), or that one of its
+background tasks keeps failing. A user ends a pause by *passing* the range, which lets the service go on. A service's *role* is
+"worker", "sink" or "copier".
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -21,10 +26,10 @@ class ServiceNotes(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PausedInput:
-    """A topic, named as in dead letters, of which services of one ``role`` have paused some ``partitions``.
+    """A topic in which services of one ``role`` have paused a number of ``partitions``. ``topic`` is its name in dead letters.
 
     Attributes:
-        read_topic: the topic in which they wait: also a task topic, or an external one.
+        read_topic: the topic that the services actually read, which may be a task topic or an external one.
         readers: the views that get no new rows from it.
         problem: the range and the first error in one of the partitions.
     """
@@ -40,7 +45,11 @@ class PausedInput:
 
 @dataclass(frozen=True, slots=True)
 class FailingTask:
-    """A background task that has kept failing with one error, for the ``subjects`` or, without any, entirely."""
+    """A background task that has kept failing with one error for ``seconds``.
+
+    ``consequence`` says what does not work meanwhile. ``subjects`` are the topics or views for which the task fails; if there are
+    none, it fails entirely.
+    """
 
     role: str
     consequence: str
@@ -52,7 +61,7 @@ class FailingTask:
 def find_paused_inputs(
     catalog: Catalog, all_notes: Iterable[ServiceNotes], passed: PassedRanges
 ) -> tuple[PausedInput, ...]:
-    """Return the pauses that no operator has ended yet. Blocking if there are any."""
+    """Return the pauses whose bad ranges no user has passed yet. It only blocks if a service has paused."""
     paused = [(role, topic, notes.bad_range) for role, topic, notes in all_notes if notes.bad_range]
     if paused:
         passed.refresh()

@@ -1,4 +1,8 @@
-"""The views that workers have paused, according to the newest checkpoints."""
+"""Finds the views that workers have paused after an error, for status reports and for commands that wait for a view.
+
+A worker notes the error in the view's *component* (its state) in the checkpoint's *manifest* (its index). A view that the worker
+has *left out*, and so does not run at all, is not reported.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -11,7 +15,7 @@ from fluvial.stream_apps.worker.left_out import IS_LEFT_OUT, PAUSED
 
 @dataclass(frozen=True, slots=True)
 class PausedView:
-    """``partitions`` are like ``readings[0]``. ``reason`` is the error in the first of them, with the next step."""
+    """A paused view. ``partitions`` have the form ``readings[0]``. ``reason`` is the error in the first, with the next step."""
 
     view: str
     partitions: tuple[str, ...]

@@ -1,4 +1,8 @@
-"""Says what needs attention, by the names of tables and views. ``fluvial status``, ``doctor`` and the page show this list."""
+"""Says what needs attention, by the names of tables and views. ``fluvial status``, ``doctor`` and the page show this list.
+
+`assess` derives the list from a `DeploymentStatus`, without asking any server. In that status, ``ways`` has the topics of each
+view, and a server's ``told`` is its description or the reason for its failure.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
@@ -66,7 +70,7 @@ def _check_pauses(status: DeploymentStatus) -> Iterator[Problem]:
 
 
 def _check_deployed(status: DeploymentStatus) -> Iterator[Problem]:
-    """One line suffices for all that new declarations lack."""
+    """Yield one problem for all the topics, schemas and tables that new declarations lack, instead of one for each."""
     missing_parts = status.inspection.missing_parts
     names = [view.view for view in status.views if view.state == "not deployed"]
     if names:
@@ -112,6 +116,7 @@ def _name_views(names: Sequence[str]) -> str:
 
 
 def _describe_state(status: DeploymentStatus, view: ViewHealth) -> tuple[str, str] | None:
+    """Return the words for a view's state and the remedy; None if the state needs no line, or another check reports it."""
     has_worker = any(group.role == "worker" and group.members for group in status.groups)
     match view.state:
         case "building":

@@ -1,4 +1,8 @@
-"""Asks the servers repeatedly and in parallel, and tells a slow server from one that is down."""
+"""Asks the servers repeatedly and in parallel, and tells a slow server from one that is down.
+
+The observer behind `fluvial status` and the API uses this. A *query* is a function that reads one server's state. If it is late
+or times out, a quick probe of the server's address decides whether the server is down or only slow.
+"""
 
 import time
 from collections.abc import Callable, Mapping
@@ -19,7 +23,7 @@ MAX_SILENCE_SECONDS = 30.0
 
 
 class ServerRequests:
-    """At most one request to each server at a time. Blocking; not thread-safe. Must be closed."""
+    """Runs at most one query for each server at a time. Blocking; not thread-safe. Must be closed."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -47,6 +51,7 @@ class ServerRequests:
         return ServerView(name, True, f"reading its state takes over {WAIT_SECONDS:g} s", is_slow=True)
 
     def _judge(self, name: Server, missing: Unreachable | None) -> ServerView:
+        """Return a server's state from its query, and from ``missing``: the failure of the quick probe, if that has failed."""
         server = self._read_answer(name)
         if server.is_slow and missing:
             server = ServerView(name, False, missing.reason, is_slow=missing.is_timeout)

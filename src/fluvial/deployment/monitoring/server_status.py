@@ -268,7 +268,10 @@ def _read_groups(settings: KafkaSettings, admin: KafkaAdmin, kafka: KafkaState) 
 
 
 def _drop_replaced_tasks(commits: Mapping[tuple[str, int], tuple[int, str]]) -> dict[tuple[str, int], int]:
-    """Kafka keeps the offsets of division 0. They would show a growing lag in topics that only routers read now."""
+    """Return a worker group's offsets without those that it had committed in the tables' own topics before it got routers.
+
+    Kafka keeps these offsets. They would show a growing lag in topics that only routers read now.
+    """
     from fluvial.stream_apps.views.freshness.positions import decode_table_digest
 
     has_tasks = any(is_task_topic(topic) for topic, _ in commits)

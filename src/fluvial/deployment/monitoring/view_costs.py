@@ -1,4 +1,7 @@
-"""What views cost, summed over the newest checkpoints of all partitions."""
+"""Sums the CPU time, changed rows and state size of each view over all partitions, for `fluvial status` and `fluvial explain`.
+
+Workers write these figures into the *manifest* (the index) of each checkpoint. One view's figures in one manifest are a *report*.
+"""
 
 import time
 from collections import defaultdict
@@ -16,7 +19,7 @@ STALE_SECONDS = 2 * RECENT_SECONDS
 
 @dataclass(frozen=True, slots=True)
 class MeasuredCost:
-    """CPU time and rows count since the view was built. ``recent_cores`` is the mean of about a minute."""
+    """The cost of a view or step. CPU time and rows count since it was built; ``recent_cores`` is about a minute's mean."""
 
     cpu_seconds: float = 0.0
     recent_cores: float = 0.0
@@ -34,9 +37,13 @@ class MeasuredCost:
 
 @dataclass(frozen=True, slots=True)
 class ViewCost:
-    """``steps`` are by their numbers in the plan with this digest, from 1. ``total`` includes the work between them.
+    """The measured cost of a view.
 
-    ``slowed_by`` is the view itself if a worker has found it slow, or the slow view whose thread it shares.
+    Attributes:
+        digest: identifies the plan that was measured.
+        total: the cost of the whole view, including the work between its steps.
+        steps: the cost of each node of that plan, by its number from 1.
+        slowed_by: the view itself if a worker has found it slow, or the slow view whose thread it shares.
     """
 
     view: str

@@ -1,4 +1,9 @@
-"""Gives each view one state, from its freshness and from what the checkpoints say about it."""
+"""Gives each view one state for `fluvial status`, such as "paused", "behind" or "ok".
+
+The state follows from what the checkpoints say about the view, and from its *freshness*: the time through which Cassandra has all
+its rows, what it is waiting for, and for how long the observer has seen it wait. A view that seems late is first "waiting", and
+only "behind" once that has lasted for `SETTLE_SECONDS`. A view's *lag* is the delay that its declaration allows.
+"""
 
 from typing import get_args
 
@@ -22,7 +27,7 @@ def judge_views(status: DeploymentStatus) -> tuple[ViewHealth, ...]:
 
 
 def is_undecided(status: DeploymentStatus) -> bool:
-    """Return whether the next commits of the services can tell if a view is behind."""
+    """Return whether some view is "waiting" while all services run, so that their next commits will tell if it is behind."""
     are_services_running = all(group.members for group in status.groups)
     return are_services_running and any(view.state == "waiting" for view in judge_views(status))
 

@@ -1,4 +1,9 @@
-"""Alter the table and the subject of a view whose declaration has changed."""
+"""Alters the Cassandra table and the registry subject of a view whose declaration has changed, for `fluvial apply`.
+
+A row's write timestamp in Cassandra is its version, made of its generation and its offset. So dropped columns need care:
+Cassandra hides all cells that are older than the drop. The ``note`` of a `TableSpec` is the table's comment, which has the view's
+layout.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -54,7 +59,7 @@ class TableChange:
 def compare_table(
     session: CqlSession, keyspace: str, stored: TableSpec | None, spec: TableSpec, generation: int
 ) -> TableChange:
-    """Return what a stored table needs for rows of this generation or a higher one. Blocking."""
+    """Return how the ``stored`` table must change to match ``spec``, for rows of ``generation`` or higher. Blocking."""
     if stored is None:
         return TableChange(is_missing=True)
     if (stored.partition_key, stored.clustering) != (spec.partition_key, spec.clustering):

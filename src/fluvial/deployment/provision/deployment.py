@@ -1,4 +1,7 @@
-"""Create missing topics, subjects, keyspaces and tables, and verify existing ones."""
+"""Creates missing topics, registry subjects, keyspaces and tables, and verifies existing ones, for `fluvial init` and `apply`.
+
+Each object gets a `Finding`, which says whether it was created, altered or verified, or how it differs from its declaration.
+"""
 
 from collections.abc import Collection
 
@@ -33,8 +36,8 @@ def provision(
 ) -> ProvisioningReport:
     """Create everything that the declarations need; report what was created, is correct or differs.
 
-    Repeatable; existing objects are not changed, except by `raise_settings` and `ensure_table`. Hold the command lease,
-    because Cassandra does not order concurrent schema changes.
+    Repeatable; existing objects are not changed, except that unsafe settings of topics are raised and the comments of tables
+    updated. Hold the command lease, because Cassandra does not order concurrent schema changes.
 
     The declared schemas of ``settled_topics`` are known to have been registered. Their subjects only have to exist.
 
@@ -67,7 +70,7 @@ def check_new_sources(catalog: Catalog) -> None:
     """Refuse external tables that no copier would run. `provision` does not, so that any backup can be restored.
 
     Raises:
-        PipelineError: there is one.
+        PipelineError: a copier could not run one of the external tables.
     """
     for topic in catalog.external_topics():
         from fluvial.producers.external.upserts import require_followable_items  # slow to import

@@ -1,4 +1,9 @@
-"""Chooses the division in which a new deployment begins. All functions block, and raise `FluvialError` if Kafka fails."""
+"""Chooses and records the division of a new or restored deployment. All functions block, and raise `FluvialError` if Kafka fails.
+
+A *division* is one way to divide keys among tasks, and has a number. In division 0, each partition of a table's own topic is a
+task. All others are *routed*: a router copies the records into task topics, whose names contain the number. A division's
+``version_base`` is added to offsets, so that row versions continue above those of earlier divisions.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -16,7 +21,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 
 def settle_division(settings: Settings, catalog: Catalog) -> Catalog:
-    """Return a catalog with the deployed division. A new deployment first gets one."""
+    """Return the catalog with the deployed division. For a new deployment, a division is chosen and recorded first."""
     if not catalog.tables:
         return catalog
     deployment = read_deployment(settings)
@@ -29,7 +34,10 @@ def settle_division(settings: Settings, catalog: Catalog) -> Catalog:
 def adopt_division(
     settings: Settings, catalog: Catalog, partitions: Sequence[ListedTable], of_snapshots: Sequence[Division]
 ) -> Division:
-    """Return the division for the rows of a restore, after recording it. They never return to an earlier division."""
+    """Return the division for the restored ``partitions`` of tables, after recording it if it is later than the deployed one.
+
+    A deployment never returns to an earlier division. ``of_snapshots`` are the divisions that the snapshots have recorded.
+    """
     deployment = read_deployment(settings)
     newest = max(partitions, key=lambda one: read_division_number(one.topic), default=None)
     if newest is None or (number := read_division_number(newest.topic)) <= deployment.division.number:

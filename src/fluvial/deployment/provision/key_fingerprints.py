@@ -1,7 +1,8 @@
 """The fingerprints of a deployment's pseudonym keys. With another key, one person would get two pseudonyms.
 
-The first process that applies pseudonyms records the keys of its file. Every later one must have these keys in the same
-order, and records any that follow them: that is a rotation. Of two records that contradict each other, the first counts.
+Gateways, feeds, imports and copiers replace private values by pseudonyms, using the secret keys in a local file. The first such
+process records the fingerprints (hashes) of its keys in a topic. Every later process must have these keys in the same order, and
+records any that follow them: that is a rotation. Of two records that contradict each other, the first counts.
 """
 
 import hashlib
@@ -70,7 +71,7 @@ def claim_pseudonym_keys(settings: Settings, topics: Collection[str]) -> None:
 
 
 def require_pseudonym_keys(settings: Settings) -> None:
-    """Check that the key file has all recorded keys, without recording any. Blocking; raises like `claim_pseudonym_keys`."""
+    """Raise a `PseudonymKeyError` unless the key file has all recorded keys. Nothing is recorded. Blocking."""
     if recorded := _read_fingerprints(settings.kafka):
         _require_keys(settings.gateway.pseudonym_keys, recorded)
 
@@ -112,7 +113,7 @@ def _require_keys(path: Path, recorded: Sequence[Fingerprint]) -> None:
 
 
 def _require_key_of_events(kafka: KafkaSettings, path: Path, topics: Collection[str]) -> None:
-    """Without a record, as after an upgrade, only the pseudonyms in the topics show which key is in use."""
+    """Check the key file against the pseudonyms in the topics. Without recorded fingerprints, only these show the key in use."""
     own_names = {fingerprint.name for fingerprint in _take_fingerprints(path)} if path.exists() else set()
     other_name = None
     with suppress(TransportError):  # a gateway may only be allowed to write

@@ -1,7 +1,10 @@
-"""What each command that changes a deployment runs in.
+"""The lease that lets only one command at a time change a deployment.
 
 with hold_command_lease(settings, "fluvial apply"):
     ...                                      # read, plan and change only here
+
+The lease is a record in a Kafka topic, which a background thread renews. Its holder fences the transactions of earlier commands.
+Functions that change a server find the lease in the context variable `CURRENT_LEASE`, and check that it is still held.
 """
 
 import threading
@@ -34,11 +37,11 @@ _TRANSACTIONS_HINT = (
 def hold_command_lease(settings: Settings, command: str, wait_seconds: float | None = None) -> Iterator[CommandLease]:
     """Be the only command that changes the deployment during a block. Blocks of one deployment cannot be nested.
 
-    ``command`` is what other commands call this one. It waits for them for ``wait_seconds``, or else `WAIT_SECONDS`.
+    ``command`` is the name that other commands see. The call waits ``wait_seconds`` for the lease, by default `WAIT_SECONDS`.
 
     Raises:
         LeaseHeldError: another command is still running.
-        LeaseLostError: another one has taken over. Changes raise it, and so does the end of the block.
+        LeaseLostError: another command has taken over. Each attempted change raises it, and so does the end of the block.
         FluvialError: Kafka does not answer, or denies access.
     """
     lease = CommandLease(settings, command)
@@ -53,7 +56,7 @@ def hold_command_lease(settings: Settings, command: str, wait_seconds: float | N
             yield lease
             lease.require()  # or what the command has seen and is about to report may be outdated
     except FluvialError:
-        lease.raise_if_lost()  # the changes of a successor make all kinds of steps fail
+        lease.raise_if_lost()  # the changes of the next holder make all kinds of steps fail
         raise
     finally:
         CURRENT_LEASE.reset(context_token)

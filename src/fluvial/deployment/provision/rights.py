@@ -1,4 +1,9 @@
-"""The permissions that each service needs in Kafka and Cassandra, from the declarations and the settings."""
+"""Derives the Kafka ACLs and Cassandra grants that each service needs, and prints or creates them for `fluvial init --rights`.
+
+A *service* here is any process or command with a user of its own, such as "worker", "erase" or "status". A *role* is that user's
+name in Kafka and Cassandra, except in ``topic.role``, which is the purpose of a topic. Division 0 is a deployment without
+routers; *routed* divisions have task topics, whose names change at each resize.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -132,7 +137,7 @@ def _list_fingerprint_acls(settings: Settings, catalog: Catalog) -> dict[str, tu
 
 
 def _list_lag_acls(settings: Settings) -> dict[str, tuple[Acl, ...]]:
-    """Return what services need to announce their waits, and workers to see these and the progress of the sinks."""
+    """Return the ACLs for views with a lag: services announce that they wait for one, and workers watch them and the sinks."""
     waits = name_wait_group(settings.worker.group)
     announcing = (_groups([waits], "Read"),)
     watching = (_groups([waits, settings.sink.group], "Describe"),)
@@ -179,7 +184,7 @@ def _list_division_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple
 
 
 def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights, ...]:
-    """Return the permissions for division 0."""
+    """Return the basic permissions of each service, which suffice for division 0. `service_rights` adds the ACLs of features."""
     views = catalog.select_views(settings.worker.pipelines)
     # No server is asked, so any view may still have a shuffle topic of its own.
     plans = catalog.original.plans(settings.worker.pipelines) | catalog.plans(settings.worker.pipelines)
@@ -410,7 +415,7 @@ def create_acls(admin: AdminClient, rights: Sequence[tuple[str, ServiceRights]])
 
 
 def grant_permissions(session: CqlSession, keyspace: str, rights: Sequence[tuple[str, ServiceRights]]) -> int:
-    """CqlGrant Cassandra's permissions to some roles; return their number. Missing roles are created without login.
+    """Grant Cassandra's permissions to some roles; return their number. Missing roles are created without login.
 
     Raises:
         ProvisioningError: Cassandra has no authorizer, or the user may not change roles.

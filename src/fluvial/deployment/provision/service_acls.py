@@ -1,4 +1,8 @@
-"""Compares Kafka's ACLs with what the services need."""
+"""Compares Kafka's ACLs with what the services need, so that commands can report a missing permission before it stops a service.
+
+fluvial does not record which Kafka user (*principal*) runs which service. So a principal counts as a worker if it may join the
+workers' group and write their checkpoints, and as a sink if it may join the sinks' group.
+"""
 
 import logging
 from collections.abc import Iterator, Sequence
@@ -52,9 +56,9 @@ class _Access(NamedTuple):
 
 
 def require_worker_permissions(settings: Settings, divided: Catalog, acls: Sequence[AclBinding]) -> None:
-    """Raise a `ProvisioningError` if a user whom the ACLs allow to be a worker could not be one in the division of a catalog.
+    """Raise a `ProvisioningError` if a worker's user could not use the topics and groups of ``divided``, the resized catalog.
 
-    After the switch, workers could not return to their previous topics.
+    A resize checks this first, because after its switch, workers could not return to their previous topics.
     """
     group = settings.worker.group
     for principal in _find_workers(settings, acls):
@@ -71,7 +75,7 @@ def require_worker_permissions(settings: Settings, divided: Catalog, acls: Seque
 def find_unusable_topics(
     settings: Settings, catalog: Catalog, acls: Sequence[AclBinding]
 ) -> Iterator[MissingPermission]:
-    """Yield what no user of the workers, or of the sinks, may do with the topics of a catalog's steps and results."""
+    """Yield each permission on input and result topics that the workers or sinks need, but that none of their users has."""
     names = settings.worker.pipelines
     topics = {*catalog.plans(names), *(result.result_topic for result in catalog.select_results(names))}
     topics.update(topic.name for topic in catalog.topics if topic.role == "alerts")

@@ -28,7 +28,7 @@ _NO_AUTHORIZER = re.compile(r"anonymous|not supported by|unsupported", re.IGNORE
 
 
 def list_permissions(session: CqlSession, keyspace: str, table: str | None, role: str) -> set[str]:
-    """Return the permissions of a role on a table, or on the keyspace, also inherited ones. Raises like `list_grants`."""
+    """Return the permissions of a role on a table, or on the keyspace if ``table`` is None, including inherited ones."""
     resource = f"KEYSPACE {keyspace}" if table is None else f"TABLE {keyspace}.{protect_name(table)}"
     rows = session.execute(f"LIST ALL PERMISSIONS ON {resource} OF {quote_name(role)}", timeout=DDL_SECONDS)
     return {row.permission for row in rows}
@@ -81,7 +81,7 @@ def read_pending_grants(settings: Settings) -> PendingGrants:
 
 
 def restore_grants(settings: Settings, session: CqlSession, pending: PendingGrants) -> None:
-    """Grant all pending ones, and forget them. A table that is missing now is no longer declared."""
+    """Repeat all ``pending`` grants, and clear their record. Missing tables are skipped, because they are no longer declared."""
     if not pending:
         return
     keyspace = settings.cassandra.keyspace

@@ -1,4 +1,8 @@
-"""The subjects of SQL tables. The latest version tells producers what to write, and `fluvial plan` what is deployed.
+"""Registers and compares the Avro schemas of SQL tables in the schema registry, for edits and for undoing them.
+
+Each table has a *subject*: the registry's list of versions of its schema. The latest version tells producers what to write, and
+`fluvial plan` what is deployed. A schema that fluvial has made from a declaration has the attribute `SQL_TABLE`, from which
+`TableRules` reads the column types and constraints. The earlier names of a renamed column are its Avro aliases.
 
 All functions block, and raise a `RegistryUnavailableError` if the registry does not answer.
 """
@@ -45,6 +49,7 @@ def register_as_latest(registry: Registry, subject: str, schema: Mapping[str, An
 
 
 def _register(registry: Registry, subject: str, schema: Mapping[str, Any]) -> None:
+    """Register a schema. If the registry only refuses it because of a reused column name, switch its check off for this call."""
     try:
         registry.register(subject, schema)
     except SchemaError:
@@ -86,14 +91,14 @@ def _can_read_own_fields(registry: Registry, subject: str, schema: Mapping[str, 
 
 
 def _drop_later_names(field: Mapping[str, Any], written_names: Collection[str]) -> Mapping[str, Any]:
-    """Return a field without the names that it has got since a version. That has the column under its oldest name."""
+    """Return a field as it was named in a version with ``written_names``. If that has several of its names, the oldest counts."""
     names = [field["name"], *field.get("aliases", ())]
     oldest = max((number for number, name in enumerate(names) if name in written_names), default=0)
     return {**field, "name": names[oldest], "aliases": names[oldest + 1 :]} if oldest else field
 
 
 def list_later_versions(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[int]:
-    """Return the versions since a table last had a schema, the newest first; none if it never had it."""
+    """Return the versions that were registered since a table last had ``schema``, the newest first; none if it never had it."""
     versions: list[int] = []
     for version, registered in registry.read_versions(subject):
         if isinstance(registered, dict) and TableRules.of(registered) == TableRules.of(schema):
@@ -103,7 +108,7 @@ def list_later_versions(registry: Registry, subject: str, schema: Mapping[str, A
 
 
 def withdraw_incompatible_versions(registry: Registry, subject: str, schema: Mapping[str, Any]) -> None:
-    """Let a table return to an earlier schema that cannot read the later ones. They would also prevent all further edits."""
+    """Withdraw the versions after ``schema`` if it cannot read them, so that a table can return to it and be edited again."""
     _, is_compatible = compare_table_schema(registry, subject, schema) or (None, True)
     for version in [] if is_compatible else list_later_versions(registry, subject, schema):
         registry.withdraw_version(subject, version)
@@ -129,7 +134,10 @@ def was_other_column(name: str, own_names: Collection[str], schemas: Iterable[Ma
 def list_unfitting_columns(
     registry: Registry, subject: str, schema: Mapping[str, Any], new_names: Mapping[str, str]
 ) -> list[str]:
-    """Return the columns that an undo drops, converts, or no longer lets be null. It renames some back to ``new_names``."""
+    """Return the columns that a return to the earlier ``schema`` drops, converts, or makes NOT NULL.
+
+    ``new_names`` has the restored name of each renamed column, by its present name.
+    """
     rules = TableRules.of(schema)
     later = TableRules.of(next(read_table_schemas(registry, subject), {})) if rules else None
     if rules is None or later is None:
@@ -157,7 +165,7 @@ def list_unreadable_columns(registry: Registry, subject: str, schema: Mapping[st
 
 
 def _match_names(later: TableRules, rules: TableRules) -> dict[str, str]:
-    """Return the columns that read the fields of another schema by an alias in either, by the names of these fields."""
+    """Return the column of ``rules`` that reads each renamed field of ``later``, by the field's name. Aliases in either count."""
     by_own_alias = {name: rules.new_names[name] for name in later.types if name in rules.new_names}
     old_names = ((name, rules.new_names.get(old_name, old_name)) for old_name, name in later.new_names.items())
     return {
@@ -166,6 +174,8 @@ def _match_names(later: TableRules, rules: TableRules) -> dict[str, str]:
 
 
 def _list_endangered(older: TableRules, rules: TableRules, new_names: Mapping[str, str]) -> list[str]:
+    """Return the columns of ``older`` that ``rules`` drops, makes NOT NULL, or gives a type that cannot hold all their values."""
+
     def is_endangered(name: str) -> bool:
         new_name = new_names.get(name, name)
         if new_name not in rules.types or (new_name in rules.not_null and name not in older.not_null):

@@ -1,7 +1,9 @@
 """Create the keyspace and the tables of views where they are missing, and compare existing ones.
 
-The tables that every deployment has come from the shipped ``.cql`` files. These are applied once each, and their checksums
-are recorded. A keyspace may also have the records of files that no longer exist, which are ignored.
+`fluvial init` and `fluvial apply` use this. The table of a view is described by a `TableSpec`, whose ``note`` is the view's
+layout in the table's comment. The tables that every deployment has come from the shipped ``.cql`` files, the *migrations*. These
+are applied once each, and their checksums are recorded. A keyspace may also have the records of files that no longer exist, which
+are ignored.
 """
 
 import hashlib
@@ -279,7 +281,7 @@ def ensure_table(session: CqlSession, tables: TableDefinitions, spec: TableSpec)
 
 
 def begin_bucket_index(session: Any, spec: TableSpec) -> None:
-    """Mark the index of a view's buckets as complete, because its table in the session's keyspace has just been created."""
+    """Mark a view's index of time buckets as complete, which it is while the view's newly created table is empty."""
     layout = ViewLayout.from_comment(spec.note)
     if layout is not None and layout.bucket:
         mark_complete(session, session.keyspace, spec.name)

@@ -1,4 +1,4 @@
-"""Raise the settings of existing topics that would lose data with lower ones: the retention, and the replicas in sync.
+"""Finds and raises the settings with which existing topics could lose data: the retention, and the replicas in sync.
 
 These are the only settings that fluvial alters in an existing topic. All functions block, and raise `TransportError` if
 Kafka does not answer.

@@ -1,4 +1,9 @@
-"""Create declared topics, and compare existing ones with their declaration."""
+"""Derives the Kafka topics that a deployment needs, creates or deletes topics, and compares existing ones with their declaration.
+
+Besides the declared topics, a worker group has internal ones for its checkpoints, for the files of stored rows (*segments*), and
+for its deployment record. In a *routed* division, routers copy the records of tables into task topics, with one partition for
+each task. A topic's *role* is its purpose, such as "events", "results" or "dead-letter".
+"""
 
 import time
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -38,7 +43,8 @@ CHECKPOINT_BYTES = 8 << 20
 MAX_NEW_PARTITIONS = 10_000
 TOMBSTONE_RETENTION = "delete.retention.ms"
 SIZE_RETENTION = "retention.bytes"
-# They make recoveries quicker and remove old checkpoints sooner. Managed services such as Confluent Cloud reject some of them.
+# These settings make recoveries quicker and remove old checkpoints sooner. Managed services such as Confluent Cloud reject some
+# of them.
 OPTIONAL = frozenset({"min.cleanable.dirty.ratio", "segment.bytes", TOMBSTONE_RETENTION, "max.compaction.lag.ms"})
 UNSET = "unset"
 _REJECTED = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION)
@@ -48,14 +54,14 @@ HANDLED_DEAD_LETTERS_TOPIC = "fluvial.dead-letters.handled"
 
 @dataclass(frozen=True, slots=True)
 class RequiredRetention:
-    """Settings that existing topics get too (`fluvial.deployment.provision.topic_settings`), and what happens without them."""
+    """Settings that a topic must have, even if it already exists (``config``), and what happens without them (``risk``)."""
 
     config: Mapping[str, str]
     risk: str
 
 
-# Workers delete what is no longer needed instead (`fluvial.deployment.trimming`). Compaction would keep the last record of a key
-# instead of its greatest version, and would remove the marks of views.
+# Kafka must not delete records of these topics; workers delete what is no longer needed (`fluvial.deployment.trimming`).
+# Compaction would keep the last record of a key instead of its greatest version, and would remove the marks of views.
 _UNLIMITED = {"cleanup.policy": "delete", "retention.ms": "-1", SIZE_RETENTION: "-1"}
 KEEP_RECORDS = RequiredRetention(_UNLIMITED, "Kafka also deletes records that no worker has stored")
 KEEP_RECORDS_AND_TIMES = RequiredRetention(
@@ -214,7 +220,7 @@ def delete_topics(admin: AdminClient, names: Sequence[str], timeout_seconds: flo
         _delete_by_name(admin, existing, timeout_seconds)
     deadline = time.monotonic() + timeout_seconds
     while existing and (listed := _existing(admin, set(), timeout_seconds).keys() & existing):
-        require_lease()  # a successor may have created it again
+        require_lease()  # the next holder of the lease may have created it again
         if time.monotonic() > deadline:
             raise ProvisioningError(f"topic {min(listed)} is deleted, but still listed", hint="retry in a moment")
         time.sleep(0.05)
@@ -287,7 +293,10 @@ def _settle_replicas(
 def _find_default_replicas(
     admin: AdminClient, metadata: ClusterMetadata, new_topic: str, timeout_seconds: float
 ) -> int:
-    """A broker that is down is not in the metadata unless it has replicas. The controller still accepts it for new ones."""
+    """Return the default replication factor, by asking the controller to validate a topic with each higher one.
+
+    A broker that is down is not in the metadata unless it has replicas, but the controller still accepts it for new ones.
+    """
     known_replicas = choose_replicas(len(list_brokers(metadata)))
     for replicas in range(MAX_DEFAULT_REPLICAS, known_replicas, -1):
         request = [NewTopic(new_topic, num_partitions=1, replication_factor=replicas)]

@@ -1,4 +1,9 @@
-"""Reads a snapshot from the newest checkpoints, without a pause of the workers. All functions block."""
+"""Assembles a snapshot from the newest checkpoints, without a pause of the workers. All functions block.
+
+Besides the checkpoints, a snapshot has the *in-flight records* between them and the ends of their logs, the *saved rows* of views
+whose events expire (their results as files), the declarations and the schemas. It also has the *erasure number*, which grows with
+each erasure, and so tells later whether the snapshot may contain erased ids. Storing the snapshot is left to the caller.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -50,7 +55,7 @@ SEARCHED_RECORDS = 1_000
 
 
 def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) -> Snapshot:
-    """Return the present state. Only a lease keeps its files.
+    """Return a snapshot of the present state. The caller must hold a lease on the files, or workers may delete them.
 
     Raises:
         FluvialError: Kafka or the storage does not answer.
@@ -84,7 +89,7 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
 
 
 def read_erasure_number(settings: Settings, store: CheckpointStore) -> int:
-    """Return the value of `ERASURE_KEY`, or 0."""
+    """Return the erasure number that the checkpoint topic has; 0 if nothing was erased."""
     key = ERASURE_KEY.encode()
     records = read_topic(settings.kafka, store.topic, {0: (0, None)})
     return max((int(record.value or 0) for record in records if record.key == key), default=0)
@@ -113,6 +118,7 @@ def load_checkpoints(settings: Settings, store: CheckpointStore, deployment: Dep
 
 
 def _load_other_lists(storage: FileStorage, checkpoints: Sequence[SavedCheckpoint]) -> Iterator[SavedCheckpoint]:
+    """Yield the partitions of tables that have no checkpoint, from the JSON copies of their states in the storage."""
     known_folders = {
         storage.table_folder(table.name, one.partition) for one in checkpoints for table in one.list_tables()
     }
@@ -244,7 +250,7 @@ def _capture_rows(
 
 
 def _save(settings: Settings, storage: FileStorage, view: str) -> str:
-    """Return why that is impossible, if it is. The tables still need their snapshot then."""
+    """Update the saved rows of a view. Return "", or why that is impossible: the tables still need their snapshot then."""
     from fluvial.stream_apps.views.saved.saving import save_rows  # loads DuckDB
 
     try:

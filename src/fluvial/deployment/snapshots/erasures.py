@@ -1,6 +1,7 @@
-"""The *erasure number* tells which copies may have an erased id.
+"""Keeps the *erasure number* in three places, so that it outlives the loss of any two: Kafka, the storage and Cassandra.
 
-Kafka, the storage and Cassandra each keep it, so that it outlives the loss of any two. All functions block.
+The number grows with each `fluvial erase`. Each snapshot and backup has the number of its time, so a restore can tell whether it
+would bring an erased id back. All functions block.
 """
 
 from fluvial.base.cassandra import cassandra_errors, connected
@@ -11,7 +12,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 
-# It has one file, named after the number.
+# This folder of the storage has one file, named after the number.
 _FOLDER = "_erasures"
 
 
@@ -29,7 +30,7 @@ def read_cassandra_erasure(settings: Settings) -> int:
 
 
 def spread_erasure_number(settings: Settings, least_number: int = 0) -> None:
-    """Give all three the greatest number that any of them has."""
+    """Store in Kafka, the storage and Cassandra the greatest number that any of them has, but at least ``least_number``."""
     store = open_checkpoints(settings)
     storage = store.storage
     if storage is None:

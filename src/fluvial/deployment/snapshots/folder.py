@@ -1,10 +1,12 @@
 """Stores snapshots in the folder of a deployment or of a backup.
 
     snapshots/ID.state.gz      the checkpoints and declarations. It is written first, and so claims the files
-    snapshots/ID.in-flight records.gz      the records after the checkpoints, which only a restore reads
+    snapshots/ID.tails.gz      the in-flight records: those after the checkpoints, which only a restore reads
     snapshots/ID.summary.gz    written last and deleted first: with it, the snapshot exists
 
-All are JSON, and gzip's checksum covers them. Paths in them are relative to the folder, so that it can be copied.
+All are JSON, and gzip's checksum covers them. Paths in them are relative to the folder, so that it can be copied. The "files" of
+a snapshot are the immutable files with the stored rows, which it shares with the checkpoints and only refers to. The *erasure
+number* is about the time of the last erasure, in epoch ms.
 """
 
 import gzip
@@ -85,7 +87,10 @@ class SnapshotFolder:
         return set(filter(is_expired.get, is_expired))
 
     def list_last_before_outage(self, now_ms: int) -> set[str]:
-        """Return the id of the newest one that views can continue, if its successor is overdue. After a gap, they need it."""
+        """Return the id of the newest snapshot that has its in-flight records, if the next daily snapshot is overdue.
+
+        Views with expiring events need that snapshot to continue after a gap in the log, so it is kept even if it has expired.
+        """
         whole = [summary for summary in self.list_summaries() if not summary.tail_gap]
         if not whole:
             return set()
@@ -104,7 +109,7 @@ class SnapshotFolder:
         return set(filter(is_older.get, is_older))
 
     def read(self, snapshot_id: str) -> Snapshot:
-        """Return a snapshot. None of its files is read."""
+        """Return a snapshot. The files with its rows are not read."""
         summary = self._read_summary(snapshot_id) if snapshot_id in self.list_ids() else None
         if summary is None:
             raise StorageError(
@@ -164,7 +169,7 @@ class SnapshotFolder:
         self._write(snapshot.summary.id, "tails", snapshot.read_in_flight().to_json())
 
     def finish(self, summary: SnapshotSummary) -> None:
-        """Let a snapshot exist, once its files do."""
+        """Write the summary, which makes the snapshot exist. Call it once all files of the snapshot are in place."""
         self._write(summary.id, "summary", asdict(summary))
 
     def delete(self, snapshot_ids: Collection[str]) -> None:

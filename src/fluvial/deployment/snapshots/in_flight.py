@@ -1,7 +1,7 @@
-"""The *in-flight records* of a snapshot: the records between its checkpoints and the ends of their logs.
+"""Reads and encodes the *in-flight records* of a snapshot: the records between its checkpoints and the ends of their logs.
 
-Each partition writes its checkpoints alone, so one may have received what another has not sent yet. With the in-flight records, a
-restore brings all to one moment; see `views.moving.settling`.
+Each partition writes its checkpoints independently. So one checkpoint may include shuffled records that, according to another
+checkpoint, have not been sent yet. A restore replays the in-flight records to bring all partitions to the same moment.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.table_lists import decode_array, encode_array
 from fluvial.stream_apps.log.bounds import Log
 
-# They are in memory, also in the worker that takes the daily snapshot.
+# The records are held in memory, also in the worker that takes the daily snapshot.
 MAX_IN_FLIGHT_BYTES = 128 << 20
 # Disconnecting waits for the last fetch, which finds no records.
 FETCH_WAIT_MS = 5
@@ -66,7 +66,10 @@ class _TooLongError(Exception):
 def capture_in_flight(
     settings: Settings, logs: Mapping[str, Log], first_offsets: Mapping[PartitionId, int]
 ) -> tuple[InFlightRecords, str]:
-    """Return the records from some offsets on; or else no records, and why. Blocking."""
+    """Return the records from ``first_offsets`` on, and an empty text. Blocking.
+
+    If they cannot be captured, return no records and the reason.
+    """
     for (topic, partition), offset in first_offsets.items():
         if not logs[topic].first_offsets[partition] <= offset <= logs[topic].end_offsets[partition]:
             return InFlightRecords(), f"{topic} did not have the records after its checkpoints"

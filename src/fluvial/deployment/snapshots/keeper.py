@@ -1,8 +1,11 @@
-"""Takes and removes the snapshots in ``storage.url``.
+"""Takes and removes the snapshots in ``storage.url``, for workers and commands.
 
-A snapshot keeps its files as a checkpoint does, by links in the checkpoint topic. So the removal of files needs no request for
-snapshots, and workers that know no snapshots respect them too. The folder decides: links that do not fit it are written again, or
-deleted.
+A snapshot shares the files of stored rows with the checkpoints. It keeps them from deletion as a checkpoint does, by *links*:
+records in the checkpoint topic that list files in use. So workers need not look at snapshots before they remove files. The folder
+of snapshots is authoritative: missing links are written again, and those without a snapshot are deleted.
+
+The *erasure number* grows with each erasure, and a snapshot with a lower one may contain erased ids. So an erasure either removes
+all snapshots, or keeps them and records what their restore must erase (a `KeptErasure`).
 """
 
 from collections import defaultdict
@@ -37,7 +40,7 @@ _LINK_PREFIX = "@snapshot|"
 
 
 def open_keeper(settings: Settings) -> "SnapshotKeeper | None":
-    """Return None without ``storage.url``, and if the deployment has no folder there. Blocking."""
+    """Return the keeper of a deployment's snapshots; None without ``storage.url``, or if it has no folder there. Blocking."""
     topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
     if not settings.storage.url or not (partitions := count_partitions(settings.kafka, topic)):
         return None
@@ -95,7 +98,7 @@ class SnapshotKeeper:
             self._settle_links()
 
     def remove_for_erasure(self) -> None:
-        """Remove all snapshots, and outdate any that are being taken or are in backups."""
+        """Remove all snapshots. Also raise the erasure number, which invalidates those that are being taken or are in backups."""
         # First, so that no record of an interrupted command can stand for this erasure.
         for erasure_store in self._erasure_stores:
             erasure_store.delete([record.number for record in erasure_store.read()])
@@ -105,7 +108,7 @@ class SnapshotKeeper:
         self._settle_links()
 
     def keep_through_erasure(self, scope: ErasureScope) -> None:
-        """Record what a restore of the present snapshots must erase."""
+        """Raise the erasure number but keep the snapshots, by recording what a restore of them must erase."""
         previous_number = read_erasure_number(self._settings, self._store)
         record = KeptErasure(self._choose_erasure_number(previous_number), previous_number, scope)
         # Before the number, because workers remove the snapshots if that has no record.
@@ -114,7 +117,7 @@ class SnapshotKeeper:
         self._write_erasure_number(record.number)
 
     def read_erasure_chain(self) -> ErasureChain:
-        """Return the erasures that snapshots have outlasted."""
+        """Return the unbroken series of recorded erasures that leads to the present erasure number."""
         number = read_erasure_number(self._settings, self._store)  # first, because its record precedes it
         return ErasureChain((record for store in self._erasure_stores for record in store.read()), number)
 
@@ -132,7 +135,7 @@ class SnapshotKeeper:
             store.delete([record.number for record in store.read() if record.number <= last_number])
 
     def tend(self) -> None:
-        """Remove the outdated snapshots, and repair the links of the others."""
+        """Remove the snapshots that have expired or may have erased ids, and the records that only they need. Repair links."""
         days = self._settings.storage.snapshot_days
         self.folder.delete(self.folder.list_before_erasure(self.read_erasure_chain().first_number))
         now_ms = self._settings.clients.now_ms()
@@ -152,7 +155,7 @@ class SnapshotKeeper:
         return min([last_ms + DAY_MS, *(summary.compute_expiry_ms(days) for summary in summaries)])
 
     def _name_owner(self, snapshot_id: str) -> str:
-        """With further partitions, the links of a file belong in another one."""
+        """Return the prefix of a snapshot's links. It has the partition count, which decides where each file's link goes."""
         return f"{_LINK_PREFIX}{snapshot_id}/{self._partitions}"
 
     def _write_links(self, snapshot_id: str, paths: Iterable[str]) -> None:
@@ -168,6 +171,7 @@ class SnapshotKeeper:
             write_records(self._settings.kafka, self._store.topic, links, partition)
 
     def _settle_links(self) -> None:
+        """Make the links match the folder: write those that a snapshot lacks, and delete those of removed snapshots."""
         # The topic before the folder: a snapshot that is being taken is in the folder before it has links.
         links = self._read_links()
         ids_by_owner = {self._name_owner(snapshot_id): snapshot_id for snapshot_id in self.folder.list_ids()}

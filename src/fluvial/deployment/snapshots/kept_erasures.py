@@ -1,8 +1,9 @@
-"""The erasures that have left earlier snapshots in place, and that a restore of these must therefore repeat.
+"""Records the erasures that have left earlier snapshots in place, and that a restore of these must therefore repeat.
 
-Each is recorded with the erasure number before it, so the records form a chain that ends at the present number. A snapshot may
-stay, and can be restored, while that chain reaches back to its own number. Any other erasure leaves no record, which breaks the
-chain, and so does the loss of a record. So a missing fact always ends in a refusal, and never brings an id back.
+The *erasure number* grows with each erasure, and each snapshot has the number of its time. A kept erasure is recorded with the
+numbers before and after it, so the records form a chain that ends at the present number. A snapshot may stay, and can be
+restored, while that chain reaches back to its own number. Any other erasure leaves no record, which breaks the chain, and so does
+the loss of a record. So a missing fact always ends in a refusal, and never brings an id back.
 
     @erasure|kept-NUMBER          in the checkpoint topic, for a loss of the storage
     kept-erasures/NUMBER.json     in the storage, for a loss of Kafka; backups get a copy
@@ -40,13 +41,21 @@ class ErasedColumn:
 
 @dataclass(frozen=True, slots=True)
 class ErasureScope:
-    """The ``mark`` of an erasure, and its ``columns`` by the tables whose rows and records it has searched."""
+    """What an erasure has covered.
+
+    Attributes:
+        mark: names the erased column, and has salted hashes of the ids.
+        columns: that column in each table whose rows and records the erasure has searched, by the table's name.
+    """
 
     mark: ErasureMark
     columns: Mapping[str, ErasedColumn]
 
     def has_missed(self, table: str, types: Mapping[str, str]) -> bool:
-        """Return whether a table with some columns was left out. Its topic may then have the ids, and has no mark."""
+        """Return whether the erasure has left out a table that has its column. ``types`` has the SQL type of each column.
+
+        The table's topic may then still have the ids, and has no erasure mark.
+        """
         return table not in self.columns and self.mark.column in types
 
     def find_obstacle(self, table: str, types: Mapping[str, str]) -> str:
@@ -60,7 +69,7 @@ class ErasureScope:
         return ""
 
     def list_marks(self, table: str, types: Mapping[str, str]) -> list[ErasureMark]:
-        """Return the mark for such a state, by the name that the column has there."""
+        """Return the marks that erase the ids from an earlier state of a table, by the column's names in ``types``."""
         names = self.columns[table].names if table in self.columns else ()
         return [replace(self.mark, column=name) for name in names if name in types]
 

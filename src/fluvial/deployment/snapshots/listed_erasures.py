@@ -1,7 +1,8 @@
-"""The erasures that an import of an archive repeats: entries of the list of erased records, with salted hashes of the ids.
+"""Remembers erasures for good, so that an import of an archive can repeat them.
 
-An archive that `fluvial erase` was not given keeps the ids, and may end before the erasure's marks. Kafka deletes these in time,
-but not the list. All functions block, and raise a `TransportError` if Kafka fails.
+An archive that `fluvial erase` was not given keeps the erased ids, and may end before the erasure's marks in the log. Kafka
+deletes these marks in time. So each erasure is also added to *the list*, the compacted topic that names all erased records, with
+salted hashes of the ids. All functions block, and raise a `TransportError` if Kafka fails.
 """
 
 import json
@@ -17,7 +18,7 @@ _ENTRY = "table_ids"
 
 @dataclass(frozen=True, slots=True)
 class ListedErasure:
-    """It removes the records with the ids of ``mark`` that Kafka has received until ``time_ms``.
+    """An erasure of the records that Kafka has received until ``time_ms``. ``mark`` has their column and the hashes of the ids.
 
     ``column_names`` are all names that the column of the mark has had.
     """

@@ -1,4 +1,11 @@
-"""The parts of a snapshot. The attributes of `SnapshotTable`, `SnapshotSummary` and `SavedCheckpoint` are its stored fields."""
+"""The parts of a snapshot: a copy of the checkpoints of all tables and views, to which a restore or an undo can return.
+
+An *undo* returns a running deployment to a snapshot, and takes back the edits and writes since. A *component* is the state of one
+table or view in a checkpoint, and a `ListedTable` is one partition of a table. *In-flight records* are those between the
+checkpoints and the ends of their logs. *Saved rows* are a view's results as files.
+
+The attributes of `SnapshotTable`, `SnapshotSummary` and `SavedCheckpoint` are the stored fields.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -42,7 +49,7 @@ class SnapshotTable:
 
     Attributes:
         types: the SQL type of each column that it has ever stored.
-        retention_ms: the one in force. 0 is unlimited.
+        retention_ms: the table's retention when the snapshot was taken. 0 is unlimited.
     """
 
     rows: int
@@ -85,7 +92,8 @@ class SavedCheckpoint:
     """The state of the tables and views in one partition of a topic, each with its own offset.
 
     Attributes:
-        source: "checkpoint"; "seed" of an unfinished rebuild; or "list" of a table whose checkpoint is lost.
+        source: where the state is from: a "checkpoint", the "seed" of an unfinished rebuild, or the "list" (a JSON copy in the
+            storage) of a table whose checkpoint is lost.
         state: the content of a checkpoint, with a `StoredFile` or `StoredGroup` in place of segments.
     """
 
@@ -109,7 +117,7 @@ class RecordedWrite:
     """A statement or an import that an undo can take back.
 
     Attributes:
-        id: its time, in the form of a snapshot's id. The user names it in place of one.
+        id: its time, in the form of a snapshot's id. The user can give it to an undo instead of a snapshot's id.
         statement: the id in its records or marks.
         snapshot_id: the snapshot before it.
         events: how many a ``DELETE`` of events has selected, if that is known.
@@ -135,10 +143,12 @@ class Snapshot:
 
     Attributes:
         declarations: the applied files, as texts by name. Empty if they were never recorded.
-        schemas: the latest registered one of each table, if the registry has shown it.
-        logs: the topics of its checkpoints, read after these. No checkpoint has seen a record beyond their ends.
+        schemas: the latest registered schema of each table, if the registry has shown it.
+        logs: the offsets of the checkpoints' topics, read after the checkpoints. No checkpoint has seen a record beyond their
+            ends.
         saved_views: the rows of the views whose events expire: all that its checkpoints have published, and maybe later ones.
-        read_in_flight: blocks. The in-flight records end after all records from which the saved rows follow.
+        read_in_flight: a blocking function that returns the in-flight records. They end after all records from which the saved
+            rows follow.
         named_write: if the user has named a later write instead of the snapshot, the only one that an undo takes back.
     """
 
@@ -172,12 +182,12 @@ class RestoredTable:
 
     Attributes:
         origin: tells the user where they are from.
-        schema: the one that was registered then, if that is known.
+        schema: the table's registered schema when the rows were stored, if that is known.
         rebuild: for an undo, the table's last rebuild as of the snapshot. Later edits and expiry marks then have no effect.
         is_log_truncated: Kafka was set back since, even if the log has grown past these rows again.
         undone_writes: the writes that an undo takes back. ``rebuild`` has their statements.
         revived_ms: the times of the writes that were undone, but are in these rows.
-        is_before_erasure: they may have an id that was erased since.
+        is_before_erasure: the rows may have an id that was erased since.
         erasures: by partition, the marks that are applied to its rows and frozen states before anything else.
     """
 

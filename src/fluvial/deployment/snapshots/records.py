@@ -1,4 +1,4 @@
-"""The last backup, in the deployment topic. The functions block, and raise `TransportError`."""
+"""Records the last successful backup in the deployment topic. The functions block, and raise `TransportError`."""
 
 from dataclasses import asdict, dataclass
 
@@ -10,14 +10,14 @@ _BACKUP_KEY = "last-backup"
 
 @dataclass(frozen=True, slots=True)
 class LastBackup:
-    """The newest backup that has succeeded; see `SnapshotSummary`."""
+    """The snapshot of the newest successful backup. It has all records that Kafka had acknowledged by ``complete_through_ms``."""
 
     snapshot_id: str
     complete_through_ms: int
 
 
 def read_last_backup(settings: Settings) -> LastBackup | None:
-    """Return what `record_backup` has last got."""
+    """Return the last recorded backup, or None."""
     record = open_worker_records(settings).read_newest(_BACKUP_KEY)
     return LastBackup(**record) if record else None
 

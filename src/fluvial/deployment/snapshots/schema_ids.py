@@ -1,6 +1,7 @@
-"""Records name their schemas by ids, which only the registry resolves. So Kafka keeps a copy of these beside the records.
+"""Keeps a copy of the registry's schemas in the deployment topic, and notices when the registry has lost them.
 
-All functions block, and raise `FluvialError`.
+Records name their schemas by ids, which only the registry resolves. With the copy, `fluvial storage restore` can register the
+schemas under their old ids again. All functions block, and raise `FluvialError`.
 """
 
 import json
@@ -47,7 +48,10 @@ class TopicSchemas:
     schemas: Mapping[int, Any]
 
     def is_outdated_by(self, present: "TopicSchemas") -> bool:
-        """Return whether to record it again. A restore reads all records after ``end_offsets``, so these must advance too."""
+        """Return whether the copy must be renewed: the schemas have changed, or the copy is over a day old.
+
+        A restore reads all records after ``end_offsets``, so these offsets must advance even if the schemas stay the same.
+        """
         has_changed = (self.version_ids, self.schemas) != (present.version_ids, present.schemas)
         return has_changed or present.recorded_ms - self.recorded_ms > DAY_MS
 
@@ -71,7 +75,10 @@ def read_recorded_schemas(settings: Settings) -> dict[str, TopicSchemas]:
 
 
 def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged_views: Collection[str] = ()) -> None:
-    """Record the present schemas of the topics that have a record, and of a catalog's topics. A failure is only logged."""
+    """Update the copy for the topics that it already has, and for those of ``catalog``. A failure is only logged.
+
+    The registry is not asked about the topics of ``unchanged_views`` if their copy is recent.
+    """
     if not settings.storage.url:
         return
     with optional_step(log, "a lost registry could not be given its newest schemas again"):
@@ -82,7 +89,7 @@ def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged
         )
         present = dict(_read_present_schemas(settings, sorted({*topics, *recorded} - settled_topics), recorded))
         has_news = any(topic not in recorded or recorded[topic].is_outdated_by(one) for topic, one in present.items())
-        # The record of a lost registry must outlive its successor.
+        # If the registry was lost, the schemas of its replacement must not overwrite the copy.
         if has_news and not list_unreadable_topics(settings, recorded):
             text = json.dumps({topic: asdict(one) for topic, one in (recorded | present).items()})
             open_worker_records(settings).write({_KEY: {"topics": b64encode(zlib.compress(text.encode())).decode()}})
@@ -91,7 +98,10 @@ def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged
 def list_settled_topics(
     catalog: Catalog, views: Collection[str], recorded: Mapping[str, TopicSchemas], now_ms: int
 ) -> set[str]:
-    """Return the topics of some views whose declared schemas were recorded within a day. Nobody writes others there."""
+    """Return the result and dead-letter topics of ``views`` whose declared schemas were recorded within a day.
+
+    The registry need not be asked about these topics, because nobody writes other schemas to them.
+    """
     result_topics = {view.result_topic for view in catalog.views if view.name in views}
     day_ago_ms = now_ms - DAY_MS
     newest_schemas = {

@@ -1,8 +1,9 @@
 """Records the statements and imports that can be undone, beside the snapshots that precede them.
 
-    writes/ID.KIND.json     a `RecordedWrite`. It is removed with the last snapshot before it
+    writes/ID.KIND.json     one write. ID is its time, in the form of a snapshot's id, so that ids sort by time
 
-All functions block, and raise `StorageError`.
+A *write* is a ``DELETE``, an ``INSERT`` or an import. An undo takes it back by returning to the snapshot before it, so its file
+is removed with the last such snapshot. All functions block, and raise `StorageError`.
 """
 
 import json

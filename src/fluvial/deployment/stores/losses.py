@@ -1,6 +1,10 @@
-"""Compare the progress records of views with Kafka and with their tables.
+"""Detects *losses*: topics or Cassandra tables that were lost, recreated or set back after a view's rows were written.
 
-A record that shows a loss is not replaced. So the loss is found again by every service and command, until the view has a
+Sinks run this check regularly, and workers and commands when they start. For each view, sinks keep a *progress record* in
+Cassandra, with the ids and end offsets of its topics and how far its rows were written. The check compares that record with
+Kafka, and looks up a sample of the written rows in the view's table.
+
+A progress record that shows a loss is not replaced. So the loss is found again by every service and command, until the view has a
 higher generation, or what was lost is back.
 """
 
@@ -55,12 +59,12 @@ LossKind = Literal["topic recreated", "log truncated", "partitions added", "tabl
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Something that has happened to a store of a view.
+    """Something that has happened to a topic or to the Cassandra table of a view.
 
     Attributes:
-        view: its name.
+        view: the name of the view.
         kind: what has happened.
-        reason: the same for people.
+        reason: a sentence that tells the user what has happened.
         generation: the generation of the progress records. In a higher one, the loss is over.
         stops_services: whether further rows would be wrong. Otherwise earlier ones are missing.
         topic: the topic to which it has happened; empty for a table.
@@ -122,7 +126,7 @@ def require_same_log(losses: Sequence[Loss]) -> None:
     """Check that none of the losses stops services.
 
     Raises:
-        StoreLostError: one does.
+        StoreLostError: a loss stops services.
     """
     if causes := describe_losses([loss for loss in losses if loss.stops_services]):
         raise StoreLostError("; ".join(causes), hint=APPLY_HINT)
@@ -139,6 +143,7 @@ def _new_check(settings: Settings, catalog: Catalog, deployment: DeploymentRecor
 
 
 def _is_doubtful(progress: SinkProgress | None, result_topic: str, current: Mapping[str, TopicEnds]) -> bool:
+    """Return whether a view's progress record is missing or shows a loss, so that its rows must be sampled."""
     if progress is None or result_topic not in progress.topics:
         return True
     has_lost_rows = progress.written is not None and progress.written.is_lost
@@ -196,7 +201,7 @@ class StoreCheck:
         return [view.name for view in self._views]
 
     def take_over(self, replaced: "StoreCheck") -> list[str]:
-        """Continue the check of an earlier revision. Return the names that are new since then, or have another rebuild."""
+        """Carry over what the check of an earlier revision remembers. Return the views that are new or were rebuilt since."""
         replaced_names = set(replaced.list_names())
         unchanged_names = {
             name
@@ -262,7 +267,10 @@ class StoreCheck:
         return losses
 
     def _drop_rebuilt(self, losses: Sequence[Loss]) -> list[Loss]:
-        """A sink that has slept through the start of a rebuild sees the topics that `fluvial apply` has created again."""
+        """Return the losses without those of views whose rebuild has begun since this check read the deployment record.
+
+        A sink that has missed the start of a rebuild sees the topics that `fluvial apply` has created again, which are no loss.
+        """
         recorded = read_deployment(self._settings)
         return [one for one in losses if recorded.raised_by(one.view) <= self._deployment.raised_by(one.view)]
 
@@ -301,7 +309,7 @@ class StoreCheck:
             self._idle_readers.append(reader)
 
     def _read_progress(self, views: Sequence[ResultTable]) -> dict[str, SinkProgress]:
-        """Return the progress records by view. A record that a higher generation has outdated is left out."""
+        """Return the progress records by view. A record of an older generation than the view's rows is left out."""
         names = [view.name for view in views] if self.is_provisioned else []
         stored = read_all_sink_progress(self._session, self._keyspace, names) if names else {}
         return {name: m for name, m in stored.items() if m.generation >= self._deployment.row_generation(name)}
@@ -364,7 +372,7 @@ class StoreCheck:
     def _check_table(
         self, view: ResultTable, progress: SinkProgress, current: TopicEnds, reader: RecordReader
     ) -> WrittenOffsets | None:
-        """Return the first offsets whose rows are missing, or else the newest ones."""
+        """Sample the rows before each known set of written offsets. Return the first set with missing rows, or the newest."""
         topic, partitions = view.result_topic, len(current.ends)
         earlier = [m for m in (progress.written, self._last_written.get(view.name)) if m and m.topic_id == current.id]
         offsets = tuple(self._committed_offsets.get((topic, p), 0) for p in range(partitions))

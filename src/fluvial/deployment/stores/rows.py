@@ -1,4 +1,8 @@
-"""Look up a sample of the rows that sinks have committed: the oldest and the newest ones in a partition of a result topic."""
+"""Checks whether Cassandra still has the rows that sinks have written, to detect an emptied or restored table.
+
+It reads the oldest and the newest committed records in a partition of a view's result topic, and looks up their rows in the
+view's table. A row counts as missing if the table has none, or only an older version, unless it was deleted or erased on purpose.
+"""
 
 import math
 from collections.abc import Sequence
@@ -44,7 +48,7 @@ class RowSampler:
     generation: int
     #: A share up to this may be reported as 0, which takes fewer queries.
     tolerated_share: float = 0.0
-    # By partition and range of offsets: the marks of one check often have the same oldest rows.
+    # Caches the result of each sample, by partition and range of offsets. The calls of one check often share the oldest rows.
     _shares: dict[tuple[int, int, int], float | None] = field(default_factory=dict)
 
     def missing_share(self, partition: int, first: int, committed: int) -> float | None:

@@ -1,4 +1,8 @@
-"""The views whose events expire, for commands that look for losses. Importing this does not load DuckDB."""
+"""Checks the views that cannot be computed again because their events expire, for commands that look for lost rows.
+
+The results of such a view are also kept as files in the storage, its *saved rows*. They are the only other copy of its *frozen*
+rows: those whose events have expired. Importing this does not load DuckDB.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -12,7 +16,14 @@ from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, r
 
 
 class SavedViews:
-    """The saved rows of the views that need them. Blocking; raises `FluvialError`. Manifests are read unless they are given."""
+    """Selects the views that need saved rows, and checks them. Blocking; raises `FluvialError`.
+
+    ``manifests`` describe the newest checkpoints, and are read unless they are given.
+
+    Attributes:
+        views: the given views that need saved rows.
+        storage: where these rows are; None without ``storage.url`` or without views.
+    """
 
     def __init__(
         self, settings: Settings, views: Sequence[PlannedView], manifests: Iterable[Manifest] | None = None
@@ -27,7 +38,7 @@ class SavedViews:
         self._names_with_horizon = list_views_with_horizon(manifests)
 
     def add_losses(self, losses: Sequence[Loss]) -> list[Loss]:
-        """Return what `find_losses` has found, and the lost tables that the marks of sinks do not show."""
+        """Return ``losses``, which the sinks' progress records show, plus the tables that lack some of their saved rows."""
         lost_names = {loss.view for loss in losses if loss.kind == "table lost"}
         views = [view for view in self.views if view.name not in lost_names]
         if not views:

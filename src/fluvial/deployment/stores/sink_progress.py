@@ -1,6 +1,8 @@
-"""Progress records: what sinks have seen of Kafka, stored in Cassandra beside the rows.
+"""Reads and writes *progress records*: what sinks have seen of Kafka, stored in Cassandra beside the rows.
 
-The same table says which views are being refilled, and has the number of the last erasure.
+Each generation of a view has one, with the ids and end offsets of its topics, and how far its rows were written. Comparing it
+with Kafka later shows whether either server was lost or set back. The same table has two kinds of *notes*: that a view is being
+*refilled* (its lost rows are written again), and the number of the last erasure, by which a restore notices erased ids.
 """
 
 import dataclasses
@@ -39,8 +41,8 @@ class WrittenOffsets:
     Attributes:
         topic_id: Kafka's id of the topic.
         offsets: the committed offsets, by partition.
-        partition: the one that had advanced most. Its rows are looked up in the table.
-        is_lost: whether they were missing. That stays known after Kafka has deleted them.
+        partition: the partition that had advanced most. Its rows are looked up in the table.
+        is_lost: whether these rows were missing. That stays known after Kafka has deleted their records.
     """
 
     topic_id: str
@@ -109,7 +111,7 @@ def read_sink_progress(session: Any, keyspace: str, view: str) -> SinkProgress |
 
 
 def read_all_sink_progress(session: Any, keyspace: str, views: Sequence[str]) -> dict[str, SinkProgress]:
-    """Return the `read_sink_progress` of those views that have any. The queries run at the same time. Blocking."""
+    """Return the newest progress record of each view that has one. The queries run at the same time. Blocking."""
     statement = _prepare_select(session, keyspace)
     answers = {view: session.execute_async(statement, (view,)) for view in views}
     return {view: _parse_progress(row) for view, answer in answers.items() for row in answer.result()}
@@ -135,7 +137,7 @@ def write_sink_progress(session: Any, keyspace: str, view: str, progress: SinkPr
 
 
 def has_sink_progress(session: Any, keyspace: str, view: str, generation: int) -> bool:
-    """Return whether the keyspace has known a view since a generation or longer. Blocking."""
+    """Return whether a view has a progress record of ``generation`` or an earlier one. Blocking."""
     if not has_sink_progress_table(session, keyspace):
         return False
     query = f"SELECT generation FROM {_table(keyspace)} WHERE {_NAME_COLUMN} = ? AND generation <= ? LIMIT 1"  # noqa: S608
@@ -167,13 +169,13 @@ def is_refilling(session: Any, keyspace: str, view: str) -> bool:
 
 
 def read_stored_erasure_number(session: Any, keyspace: str, group: str) -> int:
-    """Return the number that `store_erasure_number` has last got, or 0. Blocking."""
+    """Return the number of a worker group's last erasure, or 0 if none is recorded. Blocking."""
     numbers = _erasure_note(group).read(session, keyspace)
     return numbers[0] if numbers else 0
 
 
 def store_erasure_number(session: Any, keyspace: str, group: str, number: int) -> None:
-    """Record the last erasure of a worker group; see `snapshots.erasures`. Blocking."""
+    """Record the number of a worker group's last erasure, if the table of the progress records exists. Blocking."""
     if has_sink_progress_table(session, keyspace):
         _erasure_note(group).write(session, keyspace, (number,))
 

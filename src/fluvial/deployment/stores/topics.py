@@ -1,4 +1,8 @@
-"""Ask Kafka for the ends of topics, and whether a log still is the one that had some ends. Everything here blocks."""
+"""Reads the end offsets of topics, and later tells whether a topic has lost records before them. All functions block.
+
+Sinks store these ends in Cassandra. If Kafka is restored from a backup, a partition is shorter than its stored end, or has grown
+again with other records. The second case shows in their timestamps, which are later than any that was noted.
+"""
 
 from collections.abc import Collection
 

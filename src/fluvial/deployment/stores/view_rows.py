@@ -1,6 +1,9 @@
 """Finds out whether Cassandra has lost rows of a view whose events expire, also if Kafka no longer has these rows.
 
-All functions block, and raise `FluvialError`.
+It looks up samples of the view's *saved rows*, a copy of its results as sorted runs of files in the storage. These files hold
+*entries*: versions of rows, or tombstones. The view's *history* is the saved rows plus the later records of its result topic. It
+has a *gap* if some of these are lost, and is *settled* unless the view is removed or being rebuilt. A row is *frozen* once its
+events have expired. All functions block, and raise `FluvialError`.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -50,7 +53,7 @@ class _SampledRow(NamedTuple):
 def find_lost_views(
     settings: Settings, storage: FileStorage | None, views: Sequence[PlannedView], deployed_names: Collection[str] = ()
 ) -> list[str]:
-    """Return the names of the views whose tables lack rows. Each of ``deployed_names`` has had a table, if only an empty one."""
+    """Return the names of the views whose tables lack rows. ``deployed_names`` are views that are known to have had a table."""
     # With the consistency of sinks, so that a replica that is behind is no loss.
     with cassandra_errors(), connected(settings.cassandra, "write") as session:
         checks = {view.name: _TableCheck(settings, storage, session, view, deployed_names) for view in views}
@@ -77,6 +80,7 @@ class _TableCheck:
         self._layout = view.layout
 
     def lacks_rows(self) -> bool:
+        """Return whether the table has lost rows. If samples cannot tell, the loss of the sinks' progress records decides."""
         name = self._layout.name
         if is_refilling(self._session, self._keyspace, name):
             return True

@@ -1,4 +1,8 @@
-"""The part of a sink that looks for losses and stores progress records, before its first row and then regularly."""
+"""The part of a sink that looks for losses and stores progress records, before its first row and then regularly.
+
+A *loss* is a topic or a Cassandra table that was lost, recreated or set back after rows were written. `StoreCheck` finds losses
+by comparing the servers with the *progress records*, in which sinks note in Cassandra how far they have written each topic.
+"""
 
 import asyncio
 import logging
@@ -77,9 +81,9 @@ class StoreWatch:
             self._losses = losses + other_losses
 
     def replace_check(self, check: StoreCheck) -> None:
-        """Continue with the check of other declarations. Blocking; raises like `check`.
+        """Switch to the check of new declarations, and run it for the new, rebuilt and damaged views. Blocking.
 
-        `fluvial apply` waits for this, so unchanged tables without a loss await their turn.
+        `fluvial apply` waits for this, so the other tables await their turn. Raises `StoreLostError` if a loss stops services.
         """
         with self._checking:
             replaced = self._check

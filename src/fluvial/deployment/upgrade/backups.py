@@ -7,7 +7,7 @@ _SOURCE_FILE = "_backup-of"
 
 
 def read_legacy_source(backup: FileStorage) -> bytes | None:
-    """Return the folder of the deployment that such a backup is of; None if it is no such backup. Blocking."""
+    """Return the name of the deployment's folder that a backup of release 0.4 was made from; None for other backups. Blocking."""
     return backup.get(f"{backup.root}/{_SOURCE_FILE}")
 
 

@@ -1,6 +1,8 @@
-"""Converts the interrupted operations of 0.4 and 0.5 into an entry of the journal.
+"""Converts the interrupted operations of releases 0.4 and 0.5 into an entry of the journal, which names the unfinished command.
 
-An interrupted edit needs none: the deployment record has all that its next plan needs.
+These releases had no journal, but separate records in the deployment topic for a pending restore and for the decision of a
+resize. A resize is identified by the number of its *seal*, the mark at which workers stop; it is over once that seal is lifted.
+An interrupted edit needs no entry, because the deployment record has all that its next plan needs.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,7 +14,7 @@ Entry = dict[str, Any]
 
 
 def add_legacy_operation(entry: Entry | None, records: Sequence[tuple[str, Any]]) -> Entry | None:
-    """Return the stored entry, with what the other records of the deployment topic say. These are in their order."""
+    """Return the journal's ``entry``, completed from the deployment topic's ``records`` (keys and values, in order)."""
     newest = dict(records)
     deployment = newest.get("deployment") or {}
     if backup := newest.get(_PENDING_RESTORE, {}).get("backup"):
@@ -28,7 +30,7 @@ def add_legacy_operation(entry: Entry | None, records: Sequence[tuple[str, Any]]
 
 
 def end_legacy_records(records: Sequence[tuple[str, Any]]) -> dict[str, Any]:
-    """Return what must be written with the next entry, so that no release repeats a converted restore."""
+    """Return the records that clear a pending restore. They are written with the next entry, so that no release repeats it."""
     return {_PENDING_RESTORE: {"backup": ""}} if dict(records).get(_PENDING_RESTORE, {}).get("backup") else {}
 
 

@@ -1,4 +1,9 @@
-"""Recognises what the pipelines of releases up to 0.6 have left, and keeps other code from discarding it. The functions block."""
+"""Recognises what the pipelines of releases up to 0.6 have left, and keeps other code from discarding it. The functions block.
+
+In these releases, a pipeline was not a view: it had its own kind of state in the checkpoints, and its own kind of Cassandra
+table. Services refuse such a deployment until `fluvial apply` has converted it. A *component* is one state in a checkpoint, and a
+*rekeyed topic* is a copy of a topic under another record key.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -41,7 +46,11 @@ class PipelineState:
 
 
 def read_pipeline_states(settings: Settings, deployment: DeploymentRecord) -> list[PipelineState]:
-    """Return those that no later generation has replaced. Raises like `read_all_checkpoints`."""
+    """Return the states of pipelines in the checkpoints, unless a later generation has replaced them.
+
+    Raises:
+        CheckpointError, TransportError: Kafka does not answer.
+    """
     states = []
     for stored in read_all_checkpoints(settings):
         if stored.place.is_seed or not (manifests := stored.complete()):

@@ -1,7 +1,9 @@
-"""The deletions and erasures that a routed table repeats from its own topic, the origin.
+"""Finds the deletions and erasures that the rebuild of a routed table must repeat. Both are called *corrections* here.
 
-Their marks in a task topic go with a resize, and name events by numbers that a rebuild changes. So each correction also has
-marks in the origin, which name values. Routers drop these.
+A routed table has two topics: producers write to its own topic, the *origin*, and a router copies the records into a *task
+topic*, which workers read. A correction reaches the workers as marks (records without a value) in the task topic. These marks are
+lost in a resize, and they name events by numbers that a rebuild changes. So each correction also writes *lasting* marks into the
+origin, which name the events by their values. Routers drop these marks, and this module reads them back.
 """
 
 from collections.abc import Sequence
@@ -19,12 +21,13 @@ from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_m
 
 @dataclass(frozen=True, slots=True)
 class Correction:
-    """Marks for all tasks.
+    """A deletion or an erasure that a rebuild gives to all tasks of a table.
 
     Attributes:
-        offsets: they follow the records of the origin before these.
-        done_offsets: a task that has any record from these on has had the original marks.
-        statement: the id of a ``DELETE``.
+        offsets: for each partition of the origin, the offset before whose record the marks must be applied.
+        done_offsets: for each partition of the origin, the offset from which records have reached the tasks after the original
+            marks. A task that has stored any such record has already applied the correction.
+        statement: the id of a ``DELETE``; empty for an erasure.
     """
 
     marks: Sequence[DeletionMark | ErasureMark]
@@ -34,7 +37,7 @@ class Correction:
 
 
 async def read_deletion(inputs: TableInputs, deletion: AnnouncedDeletion) -> Correction | None:
-    """Return what repeats a deletion; None if the origin and its archive lack that."""
+    """Return the correction for a recorded ``DELETE``; None if neither the origin nor its archive has the lasting marks."""
     log = inputs.deployed.origin_log
     place = deletion.place
     if place is None or place.topic_id != log.topic_id or not inputs.has_same_origin:
@@ -52,7 +55,7 @@ async def read_deletion(inputs: TableInputs, deletion: AnnouncedDeletion) -> Cor
 
 
 async def read_erasures(settings: Settings, topic: str, log: Log, first_offsets: Sequence[int]) -> list[Correction]:
-    """Return the erasures from some offsets of the origin on."""
+    """Return a correction for each erasure whose marks are in the origin ``topic`` or its archive, from ``first_offsets`` on."""
     offsets_by_mark: dict[ErasureMark, list[int]] = {}
     for number, bounds in enumerate(zip(first_offsets, log.end_offsets, strict=False)):
         async for records in read_with_archive(settings, topic, log, number, bounds):

@@ -1,4 +1,10 @@
-"""Relates the records that a rebuild reads to their dead letters, which name places in the table's own topic."""
+"""Relates the records that the rebuild of a table reads again to their dead letters.
+
+After an edit, a table may accept records that it once refused. If such a record was redriven, its copy is in the log too, so the
+rebuild must skip the original (`find_redriven_offsets`). Otherwise the rebuild notes that it has accepted the record, so that the
+dead letter can be closed (`WatchedRecords`). Dead letters name offsets in the table's own topic, the *origin*, even if workers
+read the records in packs from a task topic.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -20,7 +26,7 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 
 
 def find_redriven_offsets(inputs: TableInputs) -> ErasedOffsets:
-    """Return the records that were sent again. They may be valid by now, but only their copies count. Blocking."""
+    """Return the offsets of a table's redriven records, by topic and partition. Only their copies may count. Blocking."""
     topic = inputs.table.topic
     resolutions = DeadLetterLog(inputs.settings.kafka, inputs.registry).resolutions([topic])
     by_partition = defaultdict[int, set[tuple[int, int]]](set)
@@ -34,10 +40,13 @@ def find_redriven_offsets(inputs: TableInputs) -> ErasedOffsets:
 
 
 async def _confirm_offsets(inputs: TableInputs, number: int, places: set[tuple[int, int]]) -> set[int]:
-    """Compare offsets and timestamps with the log. If that was created again or set back, it has other records there."""
+    """Return the offsets among ``places`` (offset and timestamp) at which partition ``number`` still has the same record.
+
+    A topic that was created again or set back has other records at these offsets.
+    """
     log = inputs.deployed.origin_log
     available = inputs.available_origin_offsets[number]
-    # A task topic may still have these.
+    # Records that the origin has lost cannot be compared, but a task topic may still have them.
     confirmed = {offset for offset, _ in places if offset < available}
     offsets = [offset for offset, _ in places if available <= offset < log.end_offsets[number]]
     bounds = (min(offsets, default=0), max(offsets, default=-1) + 1)
@@ -49,11 +58,12 @@ async def _confirm_offsets(inputs: TableInputs, number: int, places: set[tuple[i
 
 
 class WatchedRecords:
-    """Finds out which of some ``records`` a table accepts.
+    """Observes which of some dead-lettered ``records`` a table accepts during a rebuild.
 
     Attributes:
-        accepted: those that it has accepted so far.
-        invalid: all records that it has refused, unless they are only too old. Those may be in the totals of expired events.
+        accepted: the watched records that the table has accepted so far.
+        invalid: all records that the table has refused, watched or not. Records that are only too old are left out, because they
+            may be in the totals of expired events.
     """
 
     def __init__(self, records: Collection[RecordId]) -> None:
@@ -63,7 +73,7 @@ class WatchedRecords:
         self.invalid: set[RecordId] = set()
 
     def process(self, stage: PartitionStage, records: RecordColumns, log_end: int) -> StageOutput:
-        """Pass a batch through a stage that has only the table."""
+        """Pass a batch through a stage that runs only the table, and update ``accepted`` and ``invalid``."""
         table = stage.operators_of(TableOperator)[0].table
         topic = table.declared.topic
         old_origin_offsets = table.history.origin_offsets

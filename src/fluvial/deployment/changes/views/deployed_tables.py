@@ -1,7 +1,13 @@
-"""Finds the rows of a table that a change begins with, also where a worker would refuse them.
+"""Finds the stored rows of a table, from which `fluvial plan` and `fluvial apply` compute a change.
 
-They may be of another topic, declaration or ``worker.generation``, or only in a seed, in the store, or in the private copies of
-views.
+It also finds rows that a worker would refuse. They may be of another topic, declaration or ``worker.generation``. Or they may
+only be in a seed (the first checkpoint of a rebuild), in a table list (a JSON copy of the table's checkpoint in the storage), or
+in private copies (rows that views with an old plan have stored for themselves).
+
+In this module, the type `Snapshot` and the attribute ``snapshots`` mean the loaded content of one partition's checkpoint. It has
+a *component* with the state of each table and view, and its *manifest* is its index without the arrays. "A snapshot" in prose is
+what users restore, or return to with an *undo*. A routed table has two topics: producers write to the *origin*, and workers read
+the task topic. In division 0, there is no router, and workers read the origin.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -53,7 +59,7 @@ Snapshot = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class DeployedPartition:
-    """A partition of a table, as the ``component`` of a checkpoint."""
+    """The stored state of one partition of a table: its ``number``, and the table's ``component`` of the checkpoint."""
 
     number: int
     component: Mapping[str, Any]
@@ -71,7 +77,10 @@ class DeployedPartition:
 
 @dataclass(frozen=True, slots=True)
 class OvertakenPartition(DeployedPartition):
-    """A stored partition, and the ``removals`` that bring its frozen states to the end of a replay."""
+    """A stored partition that a replay of later records has overtaken.
+
+    ``removals`` are the expiries and erasures in between, with which the frozen states of its views can catch up.
+    """
 
     removals: Removals
 
@@ -95,17 +104,17 @@ class DeployedCheckpoints:
                 self.store.refuse_outdated_storage()
 
     def list_manifests(self, topic: str) -> Iterator[tuple[StoredCheckpoints, StoredManifest]]:
-        """Yield the manifests of a topic, the preferred ones first."""
+        """Yield the manifests of a topic's checkpoints and seeds: higher generations first, and checkpoints before seeds."""
         names = {topic, *list_needed_seeds(self.deployment, topic)}
         own = [stored for stored in self._checkpoints if stored.place.topic in names]
         for stored in sorted(own, key=lambda one: (-one.place.generation, one.place.topic != topic)):
             complete = stored.complete()
-            # The missing chunks may be those of another component.
+            # Incomplete checkpoints come last. They may still help, because only the data of another component may be missing.
             for listed in (*complete, *(one for one in stored.manifests.values() if one not in complete)):
                 yield stored, listed
 
     def load(self, candidates: Sequence[tuple[StoredCheckpoints, StoredManifest]]) -> dict[int, Snapshot]:
-        """Return the first undamaged one of each partition."""
+        """Return the content of the first undamaged checkpoint among the candidates of each partition, by partition."""
         read = partial(read_topic, self.settings.kafka, self._topic)
         snapshots: dict[int, Snapshot] = {}
         while candidates:
@@ -124,7 +133,7 @@ class DeployedCheckpoints:
         return snapshots
 
     def load_component(self, topic: str, name: str) -> dict[int, Snapshot]:
-        """Return snapshots with only the state of one table or view, unless a rebuild has replaced it."""
+        """Return each partition's checkpoint with only the state of one table or view, unless a rebuild has replaced it."""
         candidates = [
             (stored, select_component(listed, name))
             for stored, listed in self.list_manifests(topic)
@@ -135,14 +144,18 @@ class DeployedCheckpoints:
 
 
 class DeployedTable:
-    """Blocking. Raises a `FluvialError` if Kafka or the store does not answer.
+    """The stored state of one table, and how it relates to the table's present topics and declaration.
+
+    Blocking. Raises a `FluvialError` if Kafka or the storage does not answer.
 
     Attributes:
-        snapshots: those with the table's own state, by partition.
-        is_out_of_reach: whether one of them is not among the checkpoints and seeds of this ``worker.generation``.
-        origin_log: the table's own topic. Unless it is routed, that is its ``log``.
-        restored: the rows that take the place of the present ones.
-        is_undone: whether these return it to a snapshot.
+        snapshots: the checkpoints with the table's own state, by partition.
+        is_out_of_reach: whether workers would not find one of these, because it is not among the checkpoints and seeds of this
+            ``worker.generation``.
+        log: the id and offsets of the topic that workers read.
+        origin_log: the same for the topic that producers write. It equals ``log`` unless the table is routed.
+        restored: the rows from a backup or snapshot that take the place of the present ones, if any.
+        is_undone: whether ``restored`` is for an undo.
         overtaken: the stored states that `prefer_replayed` has replaced, by partition.
     """
 
@@ -178,7 +191,7 @@ class DeployedTable:
         self.is_out_of_reach = any(one.get("generation") != worker.generation for one in self.snapshots.values())
 
     def prefer_newer_lists(self) -> None:
-        """Replace the checkpoints that were set back together with the log. Call it before anything else."""
+        """Use the table lists that are newer than the checkpoints, as after Kafka was set back. Call it before anything else."""
         for number, snapshot in self.snapshots.items() if self.restored is None else ():
             component = snapshot["components"][self.step.name]
             with suppress(LostFileError):
@@ -187,7 +200,7 @@ class DeployedTable:
                     self.snapshots[number] = listed.as_checkpoint()
 
     def prefer_replayed(self, partitions: Sequence[ReplayedPartition]) -> None:
-        """Replace the states that the in-flight records of a snapshot continue.
+        """Use the partitions that result from replaying a snapshot's in-flight records, where these are ahead of the stored ones.
 
         Call it before anything but `prefer_newer_lists`.
         """
@@ -206,7 +219,7 @@ class DeployedTable:
 
     @property
     def last_rebuild(self) -> TableRebuild:
-        """The table's last one. After an undo, it has the edits and the origin of the snapshot's rows."""
+        """The table's last recorded rebuild. After an undo, it has the edits and the origin of the snapshot's rows."""
         last = self._checkpoints.deployment.table_rebuild(self.step.name)
         if self.restored is None or self.restored.rebuild is None:
             return last
@@ -227,19 +240,19 @@ class DeployedTable:
 
     @cached_property
     def _shapes(self) -> list[Snapshot]:
-        """The values that say which topic its rows are of."""
+        """The values of the checkpoints or manifests, which have the id and the partition count of the topic that was read."""
         manifests = [listed.manifest.values for _, listed in self._checkpoints.list_manifests(self._plan.topic)]
         return list(self.snapshots.values()) or manifests
 
     @property
     def has_other_topic(self) -> bool:
-        """Whether its topic was lost or created again."""
+        """Whether the topic from which the rows were stored was lost or created again."""
         ids = {values.get("topic_id") or self.log.topic_id for values in self._shapes}
         return bool(ids) and (ids != {self.log.topic_id} or not self.log.end_offsets)
 
     @property
     def has_other_origin(self) -> bool:
-        """The same for the own topic of a routed table."""
+        """Whether the origin of a routed table was lost or created again since the rows were stored."""
         log = self.origin_log
         histories = [partition.history for partition in self.partitions]
         if not log.end_offsets:
@@ -261,7 +274,7 @@ class DeployedTable:
 
     @property
     def is_replaced(self) -> bool:
-        """Whether a rebuild has followed its rows."""
+        """Whether restored rows are of an older generation than the table's, because it was rebuilt after they were stored."""
         generation = self._checkpoints.deployment.generation(self.step.name)
         return self.restored is not None and any(one["generation"] < generation for one in self.own_components)
 
@@ -291,7 +304,7 @@ class DeployedTable:
 
     @property
     def description(self) -> Mapping[str, str]:
-        """The `TableStep.describe` with which it is stored, if that is known."""
+        """The options of the declaration with which the rows were stored, as texts by name; empty if they are unknown."""
         descriptions = (snapshot.get("declared", {}).get(self.step.name) for snapshot in self.snapshots.values())
         return next(filter(None, descriptions), {})
 
@@ -317,9 +330,9 @@ class DeployedTable:
 
     @cached_property
     def partitions(self) -> list[DeployedPartition]:
-        """All partitions.
+        """The stored state of each partition.
 
-        This converts the private copies of views, if no worker has. One without any state is empty, at offset 0.
+        This converts the private copies of views, if no worker has done so. A partition without any state is empty, at offset 0.
         """
         count = max(self.partition_count, 0 if self.has_other_topic else len(self.log.end_offsets))
         partitions = []
@@ -331,11 +344,11 @@ class DeployedTable:
         return self._add_origin_offsets(partitions) if self.was_unrouted else partitions
 
     def _add_origin_offsets(self, partitions: Sequence[DeployedPartition]) -> list[DeployedPartition]:
-        """Return the partitions of division 0 as tasks."""
+        """Return the partitions of division 0 as tasks of a routed table, which also record how far they have read the origin."""
         origin_offsets = tuple(one.next_offset if one.number in self.snapshots else 0 for one in partitions)
         tasks = []
         for partition in partitions:
-            # Its numbers go on from its offset, although that now counts packs.
+            # The numbers of events must go on from the partition's offset, although offsets now count packs of records.
             shift = partition.next_offset - (partition.next_offset << self.step.table.division.slot_bits)
             history = replace(
                 partition.history,
@@ -347,7 +360,7 @@ class DeployedTable:
         return tasks
 
     def list_forks(self, view: str) -> list[DeployedPartition]:
-        """Return the rows that a view has of its own, where the log is shortened but continues them."""
+        """Return a view's own copies (forks) of the table, in partitions whose log has lost its start but continues the fork."""
         if self.restored is not None:
             return []
         forks = []
@@ -375,7 +388,7 @@ class DeployedTable:
         return {number: snapshot["components"][name] for number, snapshot in snapshots.items()}
 
     def find_read_offset(self, number: int) -> int:
-        """Return how far any view or table has read a partition. The dead letters before that are published."""
+        """Return the furthest offset that any view or table has read in a partition. Dead letters before it are published."""
         manifests = self._checkpoints.list_manifests(self._plan.topic)
         states = (
             listed.manifest.values["components"] for stored, listed in manifests if stored.place.partition == number
@@ -393,7 +406,7 @@ class DeployedTable:
         return table
 
     def list_erasures(self, partition: DeployedPartition) -> list[ErasureMark]:
-        """Return the marks that restored rows lack, by both the stored and the declared names of their columns."""
+        """Return the erasure marks that restored rows have yet to get, with both the stored and the declared column names."""
         marks = self.restored.erasures.get(partition.number, ()) if self.restored else ()
         return list(dict.fromkeys([*marks, *(mark.rename_column(self.step.table.new_names) for mark in marks)]))
 
@@ -404,6 +417,7 @@ class DeployedTable:
         return self.open(partition, self.step.table if is_merged else self.edit.deployed)
 
     def _add_listed_partitions(self) -> None:
+        """Fill the partitions that have no checkpoint from the table lists in the storage."""
         deployment = self._checkpoints.deployment
         generation = deployment.recorded_generation + deployment.raised_by(self.step.name)
         count = max(len(self.log.end_offsets), self._checkpoints.settings.kafka.partitions, deployment.division.tasks)

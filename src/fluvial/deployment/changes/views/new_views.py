@@ -1,4 +1,8 @@
-"""Refuse new views over shortened logs outside `fluvial apply`, which alone lets them begin with the stored tables."""
+"""Refuses to start a new view from Kafka's records alone if these no longer give all rows of its tables.
+
+That is the case once Kafka has deleted the first records of a topic, or after a rebuild has changed a table's rows. Only `fluvial
+apply` can begin a view with the stored rows instead, so `fluvial init` and workers use these checks.
+"""
 
 import logging
 
@@ -16,10 +20,10 @@ log = logging.getLogger(__name__)
 
 
 def check_new_views(settings: Settings, catalog: Catalog) -> None:
-    """Say early what a worker would refuse. Blocking.
+    """Check each configured view that has no state, so that `fluvial init` reports what a worker would refuse. Blocking.
 
     Raises:
-        ChangeError: see `require_whole_logs`.
+        ChangeError: a new view would be incomplete.
     """
     if not any(view.tables for view in catalog.select_views(settings.worker.pipelines)):
         return
@@ -42,7 +46,7 @@ def require_whole_logs(view: PlannedView, deployed: Deployed) -> None:
     """Check that a view without a state can start at the first record of its tables.
 
     Raises:
-        ChangeError: Kafka has deleted some.
+        ChangeError: the records that Kafka has would not give all rows of a table.
     """
     if topic := find_incomplete_log(view, deployed):
         raise ChangeError(
@@ -52,7 +56,7 @@ def require_whole_logs(view: PlannedView, deployed: Deployed) -> None:
 
 
 def find_incomplete_log(view: PlannedView, deployed: Deployed) -> str | None:
-    """Return a topic of a view from whose records the rows of its table no longer follow."""
+    """Return the first topic of a view's tables whose records no longer give the table's rows; None if there is none."""
     for name, topic in view.table_topics.items():
         if any(deployed.log(topic).first_offsets) or deployed.deployment.table_rebuild(name).differs_from_log:
             return topic

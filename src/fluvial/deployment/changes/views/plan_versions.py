@@ -1,7 +1,11 @@
-"""Lets a view continue with the plan with which it has begun, even if a new view would get another one.
+"""Lets a view continue with the plan with which it has begun, even if the planner would now give it another one.
 
-A rebuild records the digest of its plan. For other views, the first worker records the digest that their checkpoints show. So a
-partition that has lost its checkpoint computes the same rows again.
+A *version* of a view is the view with one of its possible plans, and is identified by that plan's digest. A rebuild records the
+digest. For other views, the first worker records the digest that their checkpoints show. So a partition that has lost its
+checkpoint computes the same rows again.
+
+This module also chooses a plan with which a view can share the work of running views, and advises of better plans. A view's
+*parts* are the plans that it needs: those of the views that it reads (*scans*), and last its own.
 """
 
 import logging
@@ -22,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 def settle_versions(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Catalog:
-    """Return a catalog in which the worker's views have their deployed versions, after recording unknown ones. Blocking.
+    """Return a catalog in which the worker's views have their deployed plans. Missing digests are recorded first. Blocking.
 
     Raises:
         FluvialError: Kafka does not answer, or does not accept the record.
@@ -41,7 +45,7 @@ def settle_versions(settings: Settings, catalog: Catalog, deployment: Deployment
 
 
 def choose_sharing_version(view: PlannedView, digests: Collection[str]) -> PlannedView:
-    """Return the plan of a view that scans the most of the running plans with some digests. In a tie, it keeps its plan."""
+    """Return the version of a view that scans the most running plans, given by ``digests``. In a tie, it keeps its plan."""
     if all(any(part.matches(digest) for part in view.parts) for digest in digests):
         return view
     plans = [plan for plan in view.released_plans if is_worth_sharing(plan) and plan.topics == view.topics]
@@ -49,7 +53,7 @@ def choose_sharing_version(view: PlannedView, digests: Collection[str]) -> Plann
 
 
 def count_shared_parts(digests: Collection[str], view: PlannedView) -> int:
-    """Return how many of the plans with some digests a view scans."""
+    """Return how many of the running plans with these ``digests`` a view scans."""
     return sum(any(map(part.matches, digests)) for part in view.parts[:-1])
 
 

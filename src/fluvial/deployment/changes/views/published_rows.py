@@ -1,4 +1,9 @@
-"""Reads the rows that a view has now, and those that its workers change while its tables are read."""
+"""Reads the published rows of a view while its workers go on changing them, for `fluvial compare` and `fluvial apply`.
+
+The rows are merged from *entries*. An entry is one version of one row: its Cassandra values (*cells*) and a hash of its primary
+key (`KEY_DIGEST`), or a tombstone for a deletion. Entries come from the view's result topic, together with either its saved rows
+(files in the storage) or a scan of its Cassandra table.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -24,9 +29,11 @@ ROWS_PER_PART = 100_000
 
 
 class PublishedRows:
-    """The rows of a view's table once the sinks have caught up. Blocking; methods raise `FluvialError`.
+    """The rows that a view's Cassandra table has once the sinks have caught up. Blocking; methods raise `FluvialError`.
 
-    Call `read_all`, and then `catch_up` and `note_changes` around the moment at which the tables are read.
+    Call `read_all` first. Then call `catch_up` just before reading the view's input tables, and `note_changes` just after. This
+    tells which rows have changed meanwhile, and so may match the input in either version. ``merge`` keeps the newest entry of
+    each row.
     """
 
     def __init__(self, settings: Settings, layout: ViewLayout, merge: EntryMerge) -> None:
@@ -37,11 +44,11 @@ class PublishedRows:
         self._changes: list[pa.Table] = []
 
     def read_all(self, stored: KeyspaceReader) -> None:
-        """Read the saved rows and the result topic if these have all rows, because Cassandra is slow at scans."""
+        """Read all rows: from the saved rows and the result topic if these are complete, or else by a slow scan of Cassandra."""
         settings = self._settings
         layout = self._layout
         history = read_declared_history(settings, open_checkpoints(settings).storage, layout)
-        # An erasure deletes the rows of a removed view only in its table.
+        # An erasure deletes the rows of a removed view only in its Cassandra table.
         if history.is_settled and not history.gap and history.saved.layout == layout:
             # Workers may replace the files meanwhile. The newer entries come first, so those that were read stay right.
             with suppress(StorageError):
@@ -67,7 +74,11 @@ class PublishedRows:
         self._read_newer(self._changes.append)
 
     def read_cells(self) -> Iterator[tuple[pa.Table, pa.Table]]:
-        """Yield the rows as of `catch_up` in parts, each with some versions of the rows that have changed since."""
+        """Yield the rows as of `catch_up` in batches, each paired with versions of the rows that have changed since.
+
+        The first pair has no rows, but all newer versions. Each further pair has a batch, and those of its rows that have
+        changed.
+        """
         self._flush()
         changes = self._join_changes()
         changed_digests = changes[KEY_DIGEST].combine_chunks()

@@ -1,6 +1,10 @@
-"""Rows that Kafka no longer has stay until ``--drop-removed``, so applying older declarations by mistake can be undone.
+"""Finds out what the removal of tables and views would discard, for `fluvial plan`, `fluvial apply` and starting workers.
 
-They are in stored tables, and in the forks and copies of some views. Workers pass a state on as long as its generation stays.
+Rows that Kafka no longer has stay until ``--drop-removed``, so applying older declarations by mistake can be undone. Such rows
+are in stored tables, and in the *forks* and *private copies* of some views: a table's rows that a view keeps for itself. Workers
+copy an undeclared state into each new checkpoint, as long as its generation stays.
+
+In checkpoints, each table or view is a *step* with a *component* (its state). The name of a table's step begins with ``table:``.
 """
 
 from collections.abc import Collection, Mapping
@@ -41,10 +45,10 @@ def find_irreplaceable_states(settings: Settings, deployed: Deployed, ignored: C
 
 
 def refuse_to_discard_rows(settings: Settings, deployed: Deployed, ignored: Collection[str]) -> None:
-    """Check that a raised generation, whose workers delete all earlier checkpoints, takes no such rows with it.
+    """Check that a raised ``worker.generation``, whose workers delete all earlier checkpoints, loses no irreplaceable rows.
 
     Raises:
-        ChangeError: it would.
+        ChangeError: a table or view that is not in ``ignored`` has rows that Kafka's records cannot restore.
     """
     if deployed.is_generation_raised and (names := sorted(find_irreplaceable_states(settings, deployed, ignored))):
         raise ChangeError(
@@ -83,7 +87,10 @@ def list_undeclared_tables(catalog: Catalog, deployed: Deployed) -> list[str]:
 
 
 def find_abandoned_topics(catalog: Catalog, deployed: Deployed, changed: Collection[str]) -> set[str]:
-    """Return the topics of some views and tables that nothing reads or keeps. No worker would replace their checkpoints."""
+    """Return the topics that nothing will read once the ``changed`` tables and views are removed or rebuilt.
+
+    No worker would replace the checkpoints of these topics. A topic with the state of another undeclared table is not included.
+    """
     names = [
         name for name in changed if name.startswith(TABLE_PREFIX) or SELECT_OF + name in deployed.description(name)
     ]
@@ -98,12 +105,13 @@ def find_abandoned_topics(catalog: Catalog, deployed: Deployed, changed: Collect
 
 
 def _uses_shared_shuffle(view: PlannedView, deployed: Deployed, changed: Collection[str]) -> bool:
-    """A view that repartitions may have a topic of its own instead, or belong to another worker group."""
+    """Return whether a view uses the shared shuffle topic. It may have its own instead, or belong to another worker group."""
     has_state = any(state.topic == view.shuffle_topic for state in deployed.stored(view.name))
     return SHUFFLE in view.topics and (has_state or view.name in changed or view.name in deployed.shuffle_starts)
 
 
 def _has_own_rows(name: str, topic: str, deployed: Deployed) -> bool:
+    """Return whether a state in a topic has rows of a table: it is the table itself, or a view with a fork or a private copy."""
     if name.startswith(TABLE_PREFIX):
         return True
     division = deployed.deployment.division

@@ -1,4 +1,8 @@
-"""A table after a command has replayed the records behind its checkpoints. Importing this does not load DuckDB."""
+"""Describes a partition of a table after `fluvial apply` has replayed the records that follow a snapshot's checkpoints.
+
+The loader of stored states produces this value, and the rebuild of the table continues from it. The table's state includes the
+*frozen states* of its views: what they have computed from events that have since expired. Importing this does not load DuckDB.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,9 +19,12 @@ Removals = Sequence[tuple["TableUpdate", int]]
 
 @dataclass(frozen=True, slots=True)
 class ReplayedPartition:
-    """A partition at the end of the replay. Its ``table`` only has the frozen states of the replayed views.
+    """A partition of a table at the end of the replay.
 
-    Those of other views follow it with the ``removals``, which are complete from ``first_offset`` on.
+    Attributes:
+        table: the state of the partition. It only has the frozen states of the views that took part in the replay.
+        first_offset: the offset from which ``removals`` is complete.
+        removals: the expiries and erasures of the replay, with which the frozen states of other views can catch up.
     """
 
     table: ListedTable

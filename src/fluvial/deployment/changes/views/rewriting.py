@@ -1,4 +1,9 @@
-"""Writes the rows of a stored table into new files, a part at a time: under other rules, or into other partitions."""
+"""Copies the rows of a stored table into new files during a rebuild: under an edited declaration, or into other partitions.
+
+Rows are copied in batches. A table of events gives each event an id, whose *number* follows from the event's offset. Events that
+move to another partition are *renumbered* with negative offsets. A changing table stores the newest *version* of each key, which
+may be a deletion. With change data from a database, it also stores the newest *truncation* (``TRUNCATE``) of the source.
+"""
 
 import heapq
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -34,7 +39,7 @@ ChoosePartitions = Callable[[pa.Table, int], I64]
 
 
 class TableRewriter:
-    """Adds rows of another table. Those that have no offset in this partition are numbered in the order of the calls."""
+    """Adds another table's rows to ``table``. Rows without an offset in this partition are renumbered in call order."""
 
     def __init__(self, table: StoredTable) -> None:
         self.table = table
@@ -59,9 +64,10 @@ class TableRewriter:
 
 
 def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: int, end: int) -> int:
-    """Copy the events that the records from offset ``first`` to ``end`` do not replace. Return where to read these.
+    """Copy the events before offset ``first``, because the records from there to ``end`` will be read from the log again.
 
-    That is later than ``first`` if renumbered events may be among them.
+    Return the offset at which that reading must begin. It is later than ``first`` if these records may include renumbered events
+    that were just copied, which would then count twice.
     """
     writer = TableRewriter(target)
     last_offset = 0
@@ -100,7 +106,10 @@ def drop_events_after(table: StoredTable, time_ms: int) -> None:
 
 
 def read_versions(source: StoredTable, target: SqlTable) -> Iterator[pa.Table]:
-    """Yield rows in the order in which to apply them. With the same primary key, deleted ones still reject older records."""
+    """Yield the rows of ``source`` in the order in which to apply them to ``target``.
+
+    If the primary key stays the same, deletions are included, so that they go on rejecting older records of their keys.
+    """
     old_key = tuple(target.new_names.get(name, name) for name in source.declared.primary_key)
     if not target.primary_key or target.primary_key != old_key:
         yield from source.scan()
@@ -113,16 +122,16 @@ def read_versions(source: StoredTable, target: SqlTable) -> Iterator[pa.Table]:
 
 
 def copy_truncation(source: StoredTable, writer: TableRewriter) -> None:
-    """Repeat the newest truncation of each source table, in a table that has no rows yet."""
+    """Repeat the newest truncation of each table of the source database, in a table that has no rows yet."""
     if source.declared.has_change_data and writer.table.declared.has_change_data:
         rows = source.store.read(Regions(*np.zeros((3, 1), np.int64)))
         writer.add(take_rows(rows, rows[IS_TRUNCATION].fill_null(False).to_numpy()))
 
 
 def redistribute(sources: Sequence[StoredTable], targets: Sequence[StoredTable], choose: ChoosePartitions) -> None:
-    """Fill empty partitions with the rows of others.
+    """Fill the empty partitions ``targets`` with the rows of ``sources``, as ``choose`` assigns them.
 
-    The rows that move come first. Those of the same key that are in its new partition already were published after them.
+    The rows that move are added first. If a key already has rows in its new partition, these were published later, and must win.
     """
     writers = [TableRewriter(target) for target in targets]
     for writer in writers:
@@ -141,7 +150,7 @@ def keep_partition(rows: pa.Table, partition: int) -> I64:
 
 
 def partition_like_producers(table: SqlTable, schema: Mapping[str, Any], partitions: int) -> ChoosePartitions:
-    """Return the choice that producers make for the records of a table with this Avro schema."""
+    """Return a function that assigns rows to partitions as producers do for the records of a table with this Avro schema."""
     rules = TableRules.of(schema)
     key = list(rules.record_key if rules else filter(None, [table.key]))
     names = list(dict.fromkeys([*key, *([rules.time] if rules and rules.time else [])]))
@@ -163,7 +172,7 @@ def partition_like_producers(table: SqlTable, schema: Mapping[str, Any], partiti
 
 
 def _shorten_periods(table: StoredTable) -> None:
-    """Let the history end with the newest remaining event. The later ones are read again, with all columns."""
+    """Let the table's history of stored columns end with its newest event. Later events are read again, with all columns."""
     times = [page.greatest_position // 1_000 for run in table.store.runs for page in run.pages]
     if times and find_event_time(table.declared):
         periods = (

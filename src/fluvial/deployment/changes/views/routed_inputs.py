@@ -1,8 +1,11 @@
-"""What makes up a table after a change in a routed division. For plan and apply alike.
+"""Decides which stored rows and records make up a *routed* table after a change, and what it lacks then.
 
-Each task has its stored rows, then its *tail* (the rest of its partition of the task topic), and then its records in the table's
-own topic, the *origin*. A tail only adds marks, and records that the origin has lost. So a task can do without it; see
-`corrections`.
+`fluvial plan` and `fluvial apply` both use this. Producers write to the table's own topic, the *origin*. A router copies the
+records in *packs* to the task topic, which has one partition for each task. So each task consists of its stored rows, then its
+*tail* (the rest of its partition of the task topic), and then its further records in the origin.
+
+A tail only adds marks, and records that the origin has lost. So a task can do without its tail: deletions and erasures, together
+called *corrections*, also leave marks in the origin, from which they can be repeated.
 """
 
 import asyncio
@@ -37,7 +40,7 @@ def choose_inputs_class(table: SqlTable) -> type[TableInputs]:
 
 
 class RoutedInputs(TableInputs):
-    """The inputs of a routed table. Its log is the task topic, but ``recipe.log`` is the fate of the origin."""
+    """The inputs of a routed table. "Log" means its task topic, but ``recipe.log`` says what became of the origin."""
 
     @property
     def has_same_log(self) -> bool:
@@ -52,7 +55,7 @@ class RoutedInputs(TableInputs):
         return list(self.deployed.log.first_offsets)
 
     def has_tail(self, deployed: DeployedPartition) -> bool:
-        """Return whether the task topic continues a task."""
+        """Return whether the task topic has the records that directly follow a task's stored rows."""
         log = self.deployed.log
         number = deployed.number
         if not self.has_same_log or number >= len(log.end_offsets) or not self.recipe.keeps_rows:
@@ -64,7 +67,7 @@ class RoutedInputs(TableInputs):
 
     @cached_property
     def rereads_origin(self) -> bool:
-        """Whether the origin replaces all stored rows. Events don't know their offsets there, so it cannot replace some."""
+        """Whether the origin replaces all stored rows. It cannot replace some, as events do not store their origin offsets."""
         if not self.recipe.rereads or self.last_rebuild.keeps_below or any(self.available_origin_offsets):
             return False
         partitions = self.deployed.partitions
@@ -104,7 +107,7 @@ class RoutedInputs(TableInputs):
         return self._find_lacks([*self._list_histories(view), TableHistory(missing_records=self.skipped_records)])
 
     def choose_forks(self, view: PlannedView) -> dict[int, DeployedPartition]:
-        """A fork would ignore the packs of the routers that follow a rebuild."""
+        """Return a view's own copies of the table. A rebuild uses none, because they would ignore the new routers' packs."""
         return {} if self.recipe.is_rebuilt else super().choose_forks(view)
 
     def list_origin_starts(self) -> list[int] | None:
@@ -119,7 +122,7 @@ class RoutedInputs(TableInputs):
         corrections = [correction for _, correction in self._later_deletions if correction is not None]
         restored = self.recipe.restored
         if (first_offsets := self.list_origin_starts()) is not None:
-            # Other rows have had all erasures, and the records that Kafka had then are on the list of erased ones.
+            # Only archives and restored rows can still have erased ids. Kafka's records with such ids are listed, and skipped.
             reads_archive = count_between(first_offsets, self.deployed.origin_log.first_offsets)
             if reads_archive or (restored is not None and restored.is_before_erasure):
                 topic = self.table.topic
@@ -128,7 +131,7 @@ class RoutedInputs(TableInputs):
 
     @cached_property
     def _later_deletions(self) -> list[tuple[AnnouncedDeletion, Correction | None]]:
-        """Those that neither the rows nor their tails are sure to have, each with what repeats it."""
+        """The ``DELETE`` statements that the stored rows and their tails may lack, each with its correction if that was found."""
         deployed = self.deployed
         if all(map(self.has_tail, deployed.partitions)) and not deployed.is_replaced:
             return []
@@ -174,6 +177,7 @@ class RoutedInputs(TableInputs):
         return PartitionInput(deployed, first, history)
 
     def _find_least_offset(self, deployed: DeployedPartition) -> int:
+        """Return the first offset of the task topic from which packs can replace a task's stored rows."""
         table = self.table
         loses_primary_key = "primary key" in self.deployed.description and not table.primary_key
         if not self.recipe.rereads or loses_primary_key or not self.has_tail(deployed) or self.deployed.is_replaced:
@@ -189,7 +193,7 @@ class RoutedInputs(TableInputs):
         )
 
     async def _read_first_timestamp(self, number: int, first: int, end: int) -> float:
-        """Periods have the times of the origin."""
+        """Return when the origin received the first record in a range of packs. The table's history uses the origin's times."""
         table = self.table
         async with aclosing(self.read(number, first, end)) as batches:
             async for records in batches:

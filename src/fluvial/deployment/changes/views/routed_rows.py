@@ -1,7 +1,11 @@
-"""Computes the rows of a table in a routed division; see `routed_inputs`. For plan and apply alike.
+"""Computes the rows of a *routed* table before and after a change, in local files, for `fluvial plan` and `fluvial apply`.
+
+Producers write to the table's own topic, the *origin*. A router copies the records in *packs* to the task topic, which has one
+partition for each task. A task consists of its stored rows, its *tail* (the unread rest of its partition), and its further
+records in the origin. `RoutedInputs` decides which of these to use, and this module reads them.
 
 A rebuild routes the rest of the origin in memory, so that all tasks end at the same origin offsets. Routers of a new generation
-begin there, and the tasks ignore what previous ones still write. That covers edits, other record keys, and lost topics alike.
+begin there, and the tasks ignore what previous routers still write. This handles edits, other record keys, and lost topics alike.
 """
 
 import asyncio
@@ -34,7 +38,8 @@ from fluvial.stream_apps.views.tables.origin_offsets import count_between, find_
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.stage import PartitionStage
 
-# Packs in memory get offsets so far beyond the log. Workers go on meanwhile, and a DELETE may name their events by number.
+# Packs that are routed in memory get offsets this far beyond the end of the task topic. Their events must not get the numbers of
+# events that workers store meanwhile, because a DELETE may name those by number.
 _SKIPPED_OFFSETS = 1 << 20
 
 
@@ -44,7 +49,7 @@ def choose_rows_class(table: SqlTable) -> type[TableRows]:
 
 
 class RoutedRows(TableRows):
-    """The rows of a routed table. After a rebuild, the offsets of its partitions are made up until `hand_over`."""
+    """Computes the rows of a routed table. During a rebuild, its partitions have artificial offsets until `hand_over`."""
 
     _inputs: RoutedInputs
 
@@ -86,7 +91,7 @@ class RoutedRows(TableRows):
         return partitions
 
     def read_log(self, partition: TablePartition, end: int, listener: LogListener) -> TablePartition:
-        """The packs that a task accepts are all younger than the recorded edits."""
+        """Apply the packs before offset ``end`` as declared now, because a task accepts no packs from before an edit."""
         asyncio.run(self._process(self._open_stage(partition), end, listener))
         return TablePartition(partition.table, end)
 
@@ -99,7 +104,13 @@ class RoutedRows(TableRows):
     def hand_over(
         self, sources: Sequence[TablePartition], tables: Sequence[StoredTable], origin_offsets: Sequence[int]
     ) -> list[TablePartition]:
-        """Let the tasks that were made of the result of `fill_all` continue at the ends of their log, with new routers."""
+        """Return the rebuilt tasks, set to continue at the ends of the task topic with routers of the new generation.
+
+        Args:
+            sources: the result of `fill_all`.
+            tables: the tasks that were made from ``sources``, possibly by redistributing their rows.
+            origin_offsets: where the new routers begin in the origin.
+        """
         next_number = max(source.table.number_at(source.next_offset) for source in sources)
         deletions = tuple(span for source in sources for span in source.table.history.deletions)
         if self._recipe.log == "recreated":
@@ -119,7 +130,7 @@ class RoutedRows(TableRows):
     def _divide(
         self, sources: Sequence[StoredTable], keyed: SqlTable, count: int
     ) -> tuple[list[StoredTable], rewriting.ChoosePartitions]:
-        """Return tasks with the rows of others, by the record key of a declaration."""
+        """Return ``count`` new tasks with the rows of ``sources``, assigned by the key of ``keyed``, and that assignment."""
         chooser = TaskChooser(keyed, self._inputs.schema, count)
         targets = [open_table(sources[0].declared, self._deployed.workspace, task) for task in range(count)]
         histories = combine_histories([source.history for source in sources], count)
@@ -157,7 +168,7 @@ class RoutedRows(TableRows):
         return table
 
     def _leave_task_log(self, tables: Sequence[StoredTable]) -> list[TablePartition]:
-        """Return tasks that accept the packs of `_route`."""
+        """Prepare tasks for the packs that `_route` makes in memory, instead of those in the task topic."""
         deployed = self._deployed
         if self._regroups_keys:
             tables, _ = self._divide(tables, tables[0].declared, len(tables))
@@ -171,13 +182,13 @@ class RoutedRows(TableRows):
 
     @property
     def _regroups_keys(self) -> bool:
-        """Whether producers have chosen the partitions of rows that later records replace. They may have another hash."""
+        """Whether a changing table's rows must first move to their keys' tasks, as producers may have used another hash."""
         return (self._deployed.was_unrouted or self._deployed.has_split_keys) and bool(self._step.table.primary_key)
 
     def _read_origin(
         self, stages: Sequence[PartitionStage], end_offsets: Sequence[int], listeners: Sequence[LogListener]
     ) -> None:
-        """Like `_route`, but it also repeats the deletions and erasures."""
+        """Give all tasks their records before some offsets of the origin, and repeat the deletions and erasures among them."""
         undone_statements = {one for stage in stages for one in stage.operators_of(TableOperator)[0].undone_statements}
         for correction in self._inputs.corrections:
             if correction.statement in undone_statements or count_between(end_offsets, correction.offsets):

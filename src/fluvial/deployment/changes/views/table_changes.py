@@ -1,4 +1,9 @@
-"""What `fluvial plan` decides about a stored table. Importing this does not load DuckDB."""
+"""The decisions of `fluvial plan` about a stored table, as plain values that `fluvial apply` carries out.
+
+A *recipe* says from which rows and records the table is made. *Seeds* are the first checkpoints of a rebuilt table or of its new
+views, which `fluvial apply` computes from the recipe. A *routed* table is read from a task topic, into which a router copies its
+records. Importing this does not load DuckDB.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,15 +23,16 @@ class TableRecipe:
     """What a table consists of after a change. It has no offsets, because workers go on while the user reads the plan.
 
     Attributes:
-        is_rebuilt: whether it has a new generation. Only then may its rows differ from the stored ones.
-        has_lost_task_log: whether its task topic has lost its newest records, even if it has grown again.
-        restored: the rows that take the place of its stored ones.
-        keeps_rows: False if only a new copy counts. A routed table needs seeds even then.
-        rereads: whether the records that log and archive have replace the rows that follow from them.
+        is_rebuilt: whether the table gets a new generation. Only then may its rows differ from the stored ones.
+        has_lost_task_log: whether its task topic has lost its newest records, even if that topic has grown again since.
+        restored: the rows from a backup or snapshot that take the place of its stored ones.
+        keeps_rows: False if the stored rows are discarded, because an external topic is copied again. A routed table needs seeds
+            even then.
+        rereads: whether the records that are still in Kafka or the archive are read again, and replace the rows made from them.
         converts: whether its rows are converted from an edited declaration.
         redistributes: whether rows move to the partitions of their record keys.
         accepts_losses: the user has given ``--incomplete``.
-        forgets_gaps: the user declares that the records of its accepted gaps were published again.
+        forgets_gaps: the user declares that the records which the table is known to lack were published again.
     """
 
     step: TableStep
@@ -44,15 +50,17 @@ class TableRecipe:
 
 @dataclass(frozen=True, slots=True)
 class TableSeeds:
-    """The seeds that are made from a recipe.
+    """Says which seeds to make from a recipe.
 
     Attributes:
-        views: those that begin with its rows.
-        is_recorded: whether the table has a new `TableRebuild`, so that workers take it from the seeds too.
-        alters_rows: whether the plan has shown that its conversion removes or alters some rows.
-        kept_until_ms: later events are dropped, because a new copy has them.
-        replayed: its partitions at the ends of a snapshot's in-flight records; see `DeployedTable.prefer_replayed`.
-        keeps_ids: whether views continue with its events, so that these must not be renumbered for another log.
+        views: the views that begin with the table's rows.
+        is_recorded: whether the deployment record gets a new rebuild of the table, so that workers take the table from the seeds
+            too.
+        alters_rows: whether the plan has shown that the conversion removes or alters some rows.
+        kept_until_ms: events after this time are dropped, because a new copy of the external topic has them. None keeps all.
+        replayed: the table's partitions after a replay of the records that follow a snapshot's checkpoints. They replace stored
+            partitions that are behind them.
+        keeps_ids: whether views continue with the table's events, so that these must not be renumbered for another log.
     """
 
     recipe: TableRecipe

@@ -1,4 +1,11 @@
-"""Which stored rows and which records make up a table after a change, and what it lacks then. For plan and apply alike."""
+"""Decides which stored rows and which records make up a table after a change, and what the table lacks then.
+
+`fluvial plan` and `fluvial apply` both use this. Each partition keeps its stored rows up to some offset, and reads the records
+from there on from Kafka or the archive. The table's *recipe* has the plan's decisions, such as whether to read the log again. A
+partition's *history* says which columns it has stored in which *periods*, how many records it has missed, and where deletions
+are. The *origin* is the topic that producers write. Here it is also the log that workers read; `RoutedInputs` handles tables with
+a router between the two.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping
@@ -24,7 +31,7 @@ from fluvial.stream_apps.views.tables.history import BEFORE_LOG, TableHistory
 
 @dataclass(frozen=True, slots=True)
 class PartitionInput:
-    """The stored rows before ``first_offset``, which have this ``history``, and the records from there on."""
+    """The input of one partition: its stored rows before ``first_offset``, which have this ``history``, and all later records."""
 
     deployed: DeployedPartition
     first_offset: int
@@ -33,7 +40,14 @@ class PartitionInput:
 
 @dataclass(frozen=True)
 class TableInputs:
-    """Blocking. ``last_rebuild`` is the table's, and ``schema`` that of its records."""
+    """The inputs of a table without a router. Blocking.
+
+    Attributes:
+        schema: the Avro schema of the table's records.
+        deployed: the table's stored state, and the offsets of its topics.
+        last_rebuild: the table's last recorded rebuild. Its ``keeps_below`` is set if the table has rows of a lost log, and its
+            ``combines_partitions`` if rows have moved between partitions.
+    """
 
     settings: Settings
     registry: Registry
@@ -54,15 +68,15 @@ class TableInputs:
 
     @property
     def has_same_origin(self) -> bool:
-        """The same for the table's own topic. Only a routed table has another log."""
+        """Whether the origin is still the topic that the stored rows came from. Without a router, this equals `has_same_log`."""
         return self.has_same_log
 
     @property
     def skips_expiry(self) -> bool:
-        """Whether restored rows keep their horizon while they get the later records. Workers write new marks afterwards.
+        """Whether expiry marks are ignored while restored rows get the later records. Workers write new marks afterwards.
 
-        The mistake before an undo may be a retention, or a view that has frozen wrong rows. And views that continue a
-        snapshot could not read the records after an edit themselves.
+        An undo must ignore them, because the undone mistake may be a retention, or a view that has frozen wrong rows. So must a
+        restore with an edit, because views that continue a snapshot could not read the records after the edit themselves.
         """
         return self.deployed.is_undone or (self.deployed.restored is not None and self.recipe.converts)
 
@@ -73,7 +87,7 @@ class TableInputs:
 
     @cached_property
     def available_origin_offsets(self) -> list[int]:
-        """The same for the table's own topic."""
+        """The first offset of each partition that the origin or its archive has."""
         return self._find_available_offsets(self.deployed.origin_log)
 
     def _find_available_offsets(self, log: Log) -> list[int]:
@@ -93,13 +107,13 @@ class TableInputs:
 
     @property
     def skipped_records(self) -> int:
-        """At most so many records were deleted since the table has last stored any."""
+        """An upper bound for the number of records that Kafka has deleted before the table stored them."""
         if self.has_same_log:
             return sum(max(one.first_offset - one.deployed.next_offset, 0) for one in self.partitions)
         return sum(self.deployed.log.first_offsets) if self.recipe.log == "recreated" else 0
 
     def find_lacks(self, view: PlannedView | None = None) -> TableLacks:
-        """Return what the table lacks afterwards, or the rows with which a view begins."""
+        """Return the records and values that the table lacks afterwards; with a ``view``, those that its first input lacks."""
         of_new_log = TableHistory(missing_records=0 if self.has_same_log else self.skipped_records)
         return self._find_lacks([*self._list_histories(view), of_new_log])
 
@@ -109,7 +123,7 @@ class TableInputs:
         return list(histories.values())
 
     def choose_forks(self, view: PlannedView) -> dict[int, DeployedPartition]:
-        """Return a view's own rows, for the partitions in which these lack less than the table's."""
+        """Return a view's own copies (forks) of the table's rows, for the partitions in which these lack less than the table."""
         fields = view.fields_of(self.table.name)
 
         def count_lacks(history: TableHistory) -> tuple[int, int]:
@@ -134,7 +148,7 @@ class TableInputs:
         return f"Kafka has deleted records of {topic} that it has not stored" if self.skipped_records else ""
 
     def list_missed_deletions(self) -> list[AnnouncedDeletion]:
-        """Return those that the rows may lack, and that cannot be repeated with the records around them."""
+        """Return the ``DELETE`` statements that the rows may lack and that cannot be repeated. Only routed tables have any."""
         return []
 
     def list_origin_starts(self) -> list[int] | None:
@@ -142,11 +156,11 @@ class TableInputs:
         return [one.first_offset for one in self.partitions] if self.has_same_log else None
 
     def read(self, number: int, first: int, end: int) -> AsyncGenerator[RecordColumns]:
-        """Yield the records of a partition; see `read_with_archive`."""
+        """Yield the records of partition ``number`` from ``first`` to ``end``, from Kafka or the archive."""
         return read_with_archive(self.settings, self.table.task_topic, self.deployed.log, number, (first, end))
 
     def skip_deletions(self, deployed: DeployedPartition, first: int) -> int:
-        """Return the first offset at or after another from which the records bring no deleted event back."""
+        """Return the least offset from ``first`` on at which reading can begin without bringing a deleted event back."""
         for span in self._convert_history(deployed).deletions:
             may_revive = span.first_offset < 0 or bool(self.table.identity)
             if may_revive and span.first_offset < first <= span.mark_offset < deployed.next_offset:
@@ -215,7 +229,10 @@ class TableInputs:
 async def read_with_archive(
     settings: Settings, topic: str, log: Log, number: int, bounds: tuple[int, int]
 ) -> AsyncGenerator[RecordColumns]:
-    """Yield records of a partition; those that Kafka has deleted from the archive. The first batch may begin earlier."""
+    """Yield the records of partition ``number`` within ``bounds``, the first offset and the end.
+
+    Records that Kafka has deleted come from the archive. The first batch may begin before the first offset.
+    """
     first, end = bounds
     log_start = min(max(log.first_offsets[number], first), end)
     if first < log_start:

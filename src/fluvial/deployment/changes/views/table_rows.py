@@ -1,4 +1,10 @@
-"""Computes the rows of a table before and after a change, in local files. For plan and apply alike."""
+"""Computes the rows of a table before and after a change, in local files, for `fluvial plan` and `fluvial apply`.
+
+`TableInputs` has decided which stored rows to keep and which records to read again. This module converts the kept rows to the
+edited declaration, and passes the records through the same stage that a worker uses. Each record is decoded as the table was
+declared when the record was written. A plan only counts the differences, and `fluvial apply` stores the result as seeds. The
+*previous* partitions are those that the rows are stored in; `TableRows.redistribute` moves them into new ones.
+"""
 
 import asyncio
 import sys
@@ -46,7 +52,13 @@ from fluvial.stream_apps.worker.stage_factory import StageFactory
 
 @dataclass(frozen=True, slots=True)
 class LogListener:
-    """What gets the updates and the dead letters of the records that are read. A plan needs neither."""
+    """The receivers of what happens while records are read. A plan needs none.
+
+    Attributes:
+        observe: gets each update of the table.
+        publish_letters: publishes the dead letters of refused records.
+        watched: notes which dead-lettered records the table accepts now.
+    """
 
     observe: ObserveUpdate | None = None
     publish_letters: Callable[[Sequence[DeadLetter]], Awaitable[None]] | None = None
@@ -63,7 +75,10 @@ class LogListener:
 
 
 class TableRows:
-    """Follows a `TableRecipe`. ``generation`` is the table's afterwards. Blocking; it changes nothing on any server."""
+    """Computes the rows of a table without a router. Blocking; it changes nothing on any server.
+
+    ``generation`` is the table's generation after the change.
+    """
 
     def __init__(
         self, inputs: TableInputs, plan: TopicPlan, generation: int, report: ReportProgress = no_report
@@ -97,20 +112,20 @@ class TableRows:
         return tables
 
     def count_conversion(self) -> EditCounts:
-        """Return what the edit does to each row by itself."""
+        """Count the rows and values that converting each row to the edited declaration removes or alters."""
         if not self._deployed.edit.may_lose_values:
             return EditCounts()
         return count_conversion(self._deployed.edit, self.unedited, self._new_table(0, TableHistory()))
 
     @property
     def may_displace_rows(self) -> bool:
-        """Whether the result may be other than the converted rows, because of this edit or an earlier one."""
+        """Whether the result may differ from the converted rows, because other records count after this or an earlier edit."""
         rereads_edited_log = self._recipe.rereads and self._is_edited
         undoes_deletions = bool(self._deployed.undone_statements)
         return rereads_edited_log or undoes_deletions or (self._recipe.converts and self._deployed.edit.changes_keys)
 
     def add_differences(self, counts: EditCounts, tables: Sequence[StoredTable]) -> EditCounts:
-        """Return the counts of the conversion with all other differences of the rebuilt partitions."""
+        """Return ``counts`` plus the rows that the rebuilt partitions ``tables`` have lost or gained for other reasons."""
         displaced_rows, new_rows = count_differences(self._deployed.edit, self.unedited, tables)
         rows = sum(table.count_rows() for table in self.unedited)
         return replace(counts, rows=rows, displaced_rows=displaced_rows, new_rows=new_rows)
@@ -135,11 +150,11 @@ class TableRows:
         return self.redistribute(tables, len(tables))[0] if self._recipe.redistributes else tables
 
     def fill_all(self, listen: Callable[[DeployedPartition], LogListener]) -> list[TablePartition]:
-        """Return all previous partitions; see `fill`."""
+        """Return the result of `fill` for each previous partition. ``listen`` returns the listener for a partition."""
         return [self.fill(source, listen(source.deployed)) for source in self._inputs.partitions]
 
     def fill(self, source: PartitionInput, listener: LogListener) -> TablePartition:
-        """Return a previous partition under the declared rules, with the records that workers will not read."""
+        """Return a previous partition under the new declaration, with the records that workers will not read themselves."""
         invalid_ids: list[I64] = []
         partition = self._keep_rows(source, invalid_ids)
         if self._recipe.is_rebuilt and self._inputs.has_same_log:
@@ -148,6 +163,7 @@ class TableRows:
         return partition
 
     def _choose_end(self, source: PartitionInput, listener: LogListener) -> int:
+        """Return the offset up to which the rebuild reads a partition. Workers continue from there."""
         deployed = source.deployed
         log = self._deployed.log
         end = log.end_offsets[deployed.number]
@@ -194,7 +210,11 @@ class TableRows:
         return targets, choose
 
     def _keep_rows(self, source: PartitionInput, invalid_ids: list[I64]) -> TablePartition:
-        """Invalid events with an identity are only listed, so that their repetitions in the log are still recognized."""
+        """Return a partition with the stored rows that stay, converted if necessary, and the offset at which to read on.
+
+        Invalid events with an identity stay for now, so that their repetitions in the log are still recognized. Their ids are
+        added to ``invalid_ids``, for the caller to remove them later.
+        """
         deployed = source.deployed
         table = self._new_table(deployed.number, source.history)
         if deployed.number >= self._deployed.partition_count:  # it must refuse the repetitions of expired events too
@@ -245,7 +265,7 @@ class TableRows:
 
     @cached_property
     def erased_offsets(self) -> Mapping[str, ErasedOffsets]:
-        """The records that the table skips, as `StageFactory` takes them."""
+        """The offsets of the records that the table must skip, such as erased and redriven ones, under the name of its step."""
         name = self._step.name
         kafka = self._inputs.settings.kafka
         skipped = dict(read_skipped_by_views(kafka, [self._plan.origin_topic], {name: self._generation})[name])

@@ -1,4 +1,8 @@
-"""The checks of a deployment that take too long for every observation. They add to the list of `problems`."""
+"""Runs the checks of a deployment that are too slow to repeat at each refresh of its status. Each yields `Problem` values.
+
+`fluvial status` and `fluvial doctor` run them once, and long-running observers repeat them in a background thread. They look for
+missing topics, schemas and tables, unsafe settings, lost rows, unfinished changes, renamed fields, and open dead letters.
+"""
 
 import logging
 import time
@@ -65,7 +69,11 @@ class Inspector:
         return self._latest
 
     def inspect(self, catalog: Catalog, manifests: Manifests, max_sampled_tables: int) -> Inspection:
-        """Run the checks whose servers answer. With more tables, it relies on the samples of the sinks. Blocking."""
+        """Run the checks whose servers answer. Blocking.
+
+        ``manifests`` describe the newest checkpoints. If there are more than ``max_sampled_tables`` result tables, their rows are
+        not sampled for losses, and the check relies on the samples that the sinks have taken.
+        """
         settings = self._settings
         down = {one.server for one in unreachable(settings, ["registry", "cassandra"])}
         problems: list[Problem] = []
@@ -119,13 +127,13 @@ class Inspector:
             log.exception("the inspection of the deployment has failed")
             problem = Problem(f"the checks have failed with {type(error).__name__}", "run fluvial doctor")
             self._latest = replace(self._latest, problems=(problem,))
-        # The first one also compiles and imports.
+        # The first inspection does not count, because it also compiles and imports.
         work_seconds = time.thread_time() - started_at if self._due_at else 0.0
         self._due_at = self._settings.clients.clock() + max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * work_seconds)
 
 
 def _run_check(area: str, check: Callable[[], Iterable[Problem]]) -> list[Problem]:
-    """A check that cannot be done is a problem too, and hides no other."""
+    """Return the problems that a check finds. A failure of the check becomes a problem too, so that the others still run."""
     try:
         return list(check())
     except FluvialError as error:

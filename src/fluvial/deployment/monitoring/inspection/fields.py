@@ -1,4 +1,8 @@
-"""Finds the columns that only get nulls, because a producer has renamed or dropped their fields. All functions block."""
+"""Finds the columns that only get nulls, because a producer has renamed or dropped their fields. All functions block.
+
+A *producer* writes Avro records with a schema of its own. A *copier* converts an external topic, and notes vanished fields in the
+position that it stores. `fluvial status` and `fluvial doctor` show the problems.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -23,7 +27,7 @@ _CONSEQUENCE = "views compute with nulls instead of the values"
 
 
 def check_copied_fields(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
-    """Return what copiers have noticed in external topics."""
+    """Yield a problem for each external topic in which a copier has noticed that fields have vanished."""
     copies = [topic.name for topic in catalog.external_topics(settings.worker.pipelines)]
     for position in read_positions(settings.kafka, copies).values():
         if position.vanished_fields:
@@ -33,7 +37,7 @@ def check_copied_fields(settings: Settings, catalog: Catalog) -> Iterator[Proble
 def check_written_fields(
     settings: Settings, catalog: Catalog, manifests: Mapping[StateId, Manifest]
 ) -> Iterator[Problem]:
-    """Return the tables whose newest schema is a producer's, and has an undeclared field in place of a column."""
+    """Yield a problem for each table whose newest producer's schema lacks a column, and has an undeclared field instead."""
     with open_registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS) as registry:
         for table in catalog.select_tables(settings.worker.pipelines):
             declared = catalog.schema_of(table.topic)
@@ -46,6 +50,7 @@ def check_written_fields(
 
 
 def _list_schema_ids(manifests: Mapping[StateId, Manifest], table: str) -> Iterator[int]:
+    """Yield the ids of the schemas that a table's newest records were written with, according to its checkpoints."""
     for manifest in manifests.values():
         if stored := manifest.values.get("components", {}).get(TABLE_PREFIX + table, {}).get("history"):
             for period in TableHistory.from_json(stored).periods[-1:]:

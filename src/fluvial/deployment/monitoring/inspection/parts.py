@@ -56,7 +56,7 @@ def find_lost_registry(settings: Settings, catalog: Catalog) -> Iterator[Problem
 
 
 def check_schemas(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
-    """Return the declared schemas that are not registered."""
+    """Yield a problem if some declared schemas are not registered."""
     with open_registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
         missing = [t.subject for t in catalog.topics if registry.registered_id(t.subject, dict(t.schema)) is None]
     if missing:
@@ -67,7 +67,7 @@ def check_schemas(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
 
 
 def check_tables(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
-    """Return the tables that sinks write, but Cassandra lacks."""
+    """Yield a problem if Cassandra lacks tables that sinks write."""
     keyspace = settings.cassandra.keyspace
     with connected(settings.cassandra, "read") as session:
         existing = table_sizes(session, keyspace)

@@ -1,4 +1,7 @@
-"""Finds lost rows, unfinished changes, and alerts that nobody sends. All functions block."""
+"""Checks for lost rows, tables without a router, unfinished changes, and alerts that nobody sends.
+
+`fluvial status` and `fluvial doctor` show the problems that these functions yield. All functions block.
+"""
 
 from collections.abc import Iterator
 
@@ -22,7 +25,10 @@ _FINISH_HINT = "run `fluvial apply`, unless it is running"
 
 
 def check_stores(settings: Settings, catalog: Catalog, max_sampled_tables: int) -> Iterator[Problem]:
-    """Return what was lost, recreated or restored since rows were written."""
+    """Yield a problem for each topic or Cassandra table that was lost, recreated or restored since rows were written.
+
+    With more than ``max_sampled_tables`` result tables, the check relies on the samples that the sinks have taken.
+    """
     if len(catalog.results) > max_sampled_tables:
         losses = find_losses(settings, catalog, trusted_names=catalog.results)
     else:
@@ -46,7 +52,10 @@ def check_routers(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
 
 
 def check_changes(settings: Settings, catalog: Catalog) -> Iterator[Problem]:
-    """Return what `fluvial apply` has not finished, and the tables that are left out. Views have a state that says so."""
+    """Yield problems for an unfinished command, and for stored tables that are no longer declared.
+
+    Unfinished views are not reported here, because the state of each view shows that.
+    """
     deployment = read_deployment(settings)
     if deployment.is_sealed:
         yield Problem("a resize is not finished", _FINISH_HINT, "views get no new rows until then", "views")

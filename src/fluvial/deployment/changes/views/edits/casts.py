@@ -1,4 +1,4 @@
-"""Gives values another type as DuckDB's ``ALTER TABLE`` does, and tells which of them that changes."""
+"""Converts the stored values of a column whose type was edited, as DuckDB's ``ALTER TABLE`` does, and finds those that change."""
 
 import duckdb
 import pyarrow as pa
@@ -7,12 +7,15 @@ from fluvial.base.formats.columnar.records import Mask
 from fluvial.base.results.layout import carrier_type
 from fluvial.base.results.rows import run_query
 
-# As in Avro, the bytes stay. A cast would read or write escape sequences.
+# Between text and bytes, the bytes stay the same, as in Avro. A cast would read or write escape sequences.
 _FUNCTIONS = {("VARCHAR", "BLOB"): "encode", ("BLOB", "VARCHAR"): "decode"}
 
 
 def cast_values(values: pa.ChunkedArray, old_type: str, new_type: str) -> tuple[pa.ChunkedArray, Mask]:
-    """Return the new values, and which of them no longer give the previous ones. One that does not fit becomes null."""
+    """Return the values in ``new_type``, and a mask of those that a cast back would not restore.
+
+    Both types are SQL types. A value that does not fit the new type becomes null.
+    """
     cast = _write_cast("previous", old_type, new_type)
     cast_back = _write_cast("converted", new_type, old_type)
     old = f"FROM input SELECT c0::{old_type} AS previous"

@@ -1,4 +1,8 @@
-"""Converts rows of a table from a previous declaration to the present one. Pure."""
+"""Converts rows of a table from a previous declaration to the present one, when a table is edited. It performs no I/O.
+
+It renames columns, casts values, fills in defaults, and finds the rows that break a new constraint. Plans use it to count what an
+edit would lose, and rebuilds to write the new rows. In a changing table, a row can also be a *deletion*, which removes its key.
+"""
 
 import json
 from collections.abc import Collection, Iterable, Mapping
@@ -29,8 +33,8 @@ class ConvertedRows:
     """Rows with the declared columns, in their previous order.
 
     Attributes:
-        violations: which of them break the declaration, by the broken rule.
-        alterations: which of them have another value, by column.
+        violations: for each rule of the declaration, a mask of the rows that break it.
+        alterations: for each column, a mask of the rows whose value the conversion has changed.
     """
 
     rows: pa.Table
@@ -43,7 +47,7 @@ class ConvertedRows:
         return unite_masks(self.violations.values(), len(self.rows))
 
     def delete_invalid(self) -> pa.Table:
-        """Return versions of a changing table, of which the invalid ones are deletions."""
+        """Return the rows of a changing table, with each invalid row turned into a deletion of its key."""
         return with_columns(self.rows, {TOMBSTONE: _read_flags(self.rows, TOMBSTONE) | self.is_invalid})
 
 
@@ -52,10 +56,10 @@ class RowConversion:
     """Converts rows whose columns have ``old_types``, for the table ``target``.
 
     Attributes:
-        added_names: the columns that were not declared. Workers may have stored them nevertheless.
-        filled_names: those of them that get their default.
+        added_names: the columns that the previous declaration lacks. Workers may have stored them nevertheless.
+        filled_names: the columns in which rows without a value get the default.
         required_names: the columns that were NOT NULL already. A null there is a value that the table lacks, so its row stays.
-        cleared_names: see `TableEdit`.
+        cleared_names: the column names whose stored values belong to a dropped column, and must be ignored.
     """
 
     old_types: Mapping[str, str]
@@ -67,7 +71,7 @@ class RowConversion:
 
     @classmethod
     def between(cls, source: StoredTable, target: StoredTable, cleared_names: Collection[str] = ()) -> Self:
-        """Return the conversion of stored rows."""
+        """Return the conversion from the stored rows of ``source`` to the declaration of ``target``."""
         old_names = {column.name for column in source.declared.columns}
         added = [column for column in target.declared.columns if old_names.isdisjoint(column.names)]
         filled_names = {column.name for column in added if column.default and not has_always_stored(source, column)}
@@ -112,7 +116,7 @@ class RowConversion:
         arrow_type = self.target.schema.field(column.name).type
         candidates = []
         is_altered = np.zeros(len(rows), np.bool_)
-        # Rows have several of its names if it was first renamed without `renamed_from`.
+        # Rows have the column under several names if it was first renamed without `renamed_from`.
         for name in (name for name in column.names if name in rows.schema.names and name not in self.cleared_names):
             values = rows[name]
             if not keeps_all_values(self.old_types[name], column.type):
@@ -136,7 +140,11 @@ class RowConversion:
 def find_violations(
     table: SqlTable, rows: pa.Table, types: Mapping[str, str], tolerated_nulls: Collection[str] = ()
 ) -> dict[str, Mask]:
-    """Return which rows break each constraint. Deletions break none, and nor do the values that a database has left out."""
+    """Return for each constraint of a table a mask of the rows that break it.
+
+    Deletions break no constraint, nor do the unchanged values that a source database has left out of its change records.
+    ``types`` has the SQL type of each column. The columns in ``tolerated_nulls`` may be null despite NOT NULL.
+    """
     is_row = ~_find_deletions(table, rows)
     violations = {}
     for column in table.columns:
@@ -156,7 +164,7 @@ def has_always_stored(table: StoredTable, column: SqlColumn) -> bool:
 
 
 def unite_masks(masks: Iterable[Mask], length: int) -> Mask:
-    """Return where any of some masks is true. There may be none."""
+    """Return the logical OR of some masks of the given length; all false if there are no masks."""
     union = np.zeros(length, np.bool_)
     for mask in masks:
         union |= mask
@@ -175,7 +183,7 @@ def _read_flags(rows: pa.Table, name: str) -> Mask:
 
 
 def read_default(column: SqlColumn) -> pa.Array:
-    """Return the one value that decoding gives a record without this field."""
+    """Return a column's default as an array of one value, exactly as decoding gives it to a record without this field."""
     assert column.default is not None
     sql_type = parse_sql_type(column.type)
     value = json.loads(column.default.text) if sql_type.members else column.default.avro_value

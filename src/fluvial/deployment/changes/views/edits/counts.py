@@ -1,4 +1,7 @@
-"""Counts the rows and values of a table that an edit removes or alters. Blocking: it reads all rows."""
+"""Counts the rows and values that an edit of a table's declaration removes or alters, so that `fluvial plan` can warn of them.
+
+The functions block, because they read all stored rows.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,12 +24,13 @@ class EditCounts:
     """What an edit does to the rows of a table.
 
     Attributes:
-        rows: how many it has before.
-        invalid_rows: those that leave, by the first rule that they break.
-        altered_values: in the other rows, by column.
-        dropped_values: those that are not null, by column.
-        displaced_rows: valid ones that leave or change, because other records count than before.
-        new_rows: those that the table only has afterwards, including replacements.
+        rows: the number of rows before the edit.
+        invalid_rows: the rows that are removed, counted by the first rule that they break.
+        altered_values: the values that a new type changes in the remaining rows, by column.
+        dropped_values: the non-null values of dropped columns, by column.
+        displaced_rows: the valid rows that are removed or replaced, because other records count as repetitions, versions or
+            deletions than before.
+        new_rows: the rows that the table only has afterwards, including replacements.
     """
 
     rows: int = 0
@@ -38,7 +42,7 @@ class EditCounts:
 
     @property
     def changes_rows(self) -> bool:
-        """Whether the files must be written again. A dropped column can stay in them."""
+        """Whether the table's files must be written again. A dropped column can stay in them."""
         return bool(self.invalid_rows or self.altered_values or self.displaced_rows)
 
     def describe_losses(self, edit: TableEdit) -> Iterator[str]:
@@ -62,7 +66,7 @@ class EditCounts:
 
 
 def count_conversion(edit: TableEdit, partitions: Sequence[StoredTable], target: StoredTable) -> EditCounts:
-    """Return what the conversion does to each row by itself. ``target`` is any table with the new declaration."""
+    """Count what converting each row does, without the effects of rows on each other. ``target`` has the new declaration."""
     counts = EditCounts()
     for partition in partitions:
         conversion = RowConversion.between(partition, target, edit.cleared_names)
@@ -83,7 +87,7 @@ def count_conversion(edit: TableEdit, partitions: Sequence[StoredTable], target:
 
 
 def count_differences(edit: TableEdit, before: Sequence[StoredTable], after: Sequence[StoredTable]) -> tuple[int, int]:
-    """Return how many of the valid previous rows a rebuilt table lacks, and how many others it has.
+    """Return how many valid rows of the partitions ``before`` a rebuild are missing ``after`` it, and how many rows are new.
 
     Rows are compared by hashes of their values, because their ids and partitions may change.
     """

@@ -1,4 +1,9 @@
-"""Finds the declaration that a table had before an edit, and compares it with the new one."""
+"""Reconstructs the declaration that a table had before an edit, and compares it with the new one, for plan and apply.
+
+The previous declaration is pieced together from three sources: the table's schemas in the registry, the *histories* in its
+checkpoints, and its *description* there (its options as texts). A history has the stored types, and *periods*: stretches of
+records of which the same columns were stored. A column's ``names`` are its present name and those of ``renamed_from``.
+"""
 
 import json
 import re
@@ -24,13 +29,14 @@ _TEXT_OR_WORD = re.compile(r"'[^']*'|\w+")
 
 @dataclass(frozen=True)
 class TableEdit:
-    """Two declarations of a table, which may be equal.
+    """The previous (``deployed``) and the new (``declared``) declaration of a table, which may be equal.
 
     Attributes:
-        is_known: False if the previous one lacks some of its rules.
-        cleared_names: the names of its columns under which the stored values are those of a dropped column. A column without
-            any other name gets its default, or null.
-        reused_names: those of them that this very edit takes. The others were taken after the restored rows.
+        is_known: False if some rules of the previous declaration could not be reconstructed.
+        cleared_names: names of declared columns under which the stored rows have the values of another, dropped column. These
+            values are ignored, so a column without any other name gets its default, or null.
+        reused_names: the cleared names that this very edit takes over. The others were taken by earlier edits, which the rows
+            have missed because they are restored from before these.
     """
 
     deployed: SqlTable
@@ -55,7 +61,7 @@ class TableEdit:
 
     @property
     def replaced_names(self) -> set[str]:
-        """The `cleared_names` of the columns that have values under another name."""
+        """The `cleared_names` that belong to a column whose values are stored under another of its names."""
         kept_columns = filter(self._list_own_names, self.declared.columns)
         return {name for column in kept_columns for name in column.names} & self.cleared_names
 
@@ -125,7 +131,7 @@ class TableEdit:
 
     @property
     def may_lose_values(self) -> bool:
-        """Whether only the rows can tell that it loses nothing."""
+        """Whether the edit may remove rows or alter values, so that the rows must be read to find out."""
         return bool(self.newly_required_names or self.dropped_columns or self.converted_names or not self.keeps_events)
 
     @property
@@ -135,7 +141,7 @@ class TableEdit:
 
     @property
     def keeps_keys_and_times(self) -> bool:
-        """Whether at most its checks let other events count."""
+        """Whether keys and times stay the same, so that only a changed CHECK could let other events count."""
         has_same_digits = all(old.time_digits == new.time_digits for old, new in self.column_pairs)
         return self.is_known and has_same_digits and not self.changes_keys
 
@@ -173,9 +179,15 @@ def find_edit(
     components: Sequence[Mapping[str, Any]],
     description: Mapping[str, str],
 ) -> TableEdit:
-    """Return the edit since the newest of a table's registered ``schemas`` that fits its checkpoints.
+    """Return the edit from the previous declaration of a table to ``declared``.
 
-    ``components`` are its states in these, and ``description`` is their `TableStep.describe`. Both may be empty.
+    The previous declaration is taken from the newest registered schema that fits the checkpoints, or else from the checkpoints
+    alone.
+
+    Args:
+        schemas: the table's registered schemas, the newest first.
+        components: the table's state in each checkpoint; may be empty.
+        description: the table's options as the checkpoints describe them; may be empty.
     """
     histories = [TableHistory.from_json(component["history"]) for component in components]
 
@@ -200,10 +212,11 @@ def find_cleared_columns(
     missed_edits: Sequence[RecordedEdit],
     recorded_edits: Sequence[RecordedEdit],
 ) -> TableEdit:
-    """Return an edit with the columns that have the names of dropped ones.
+    """Return the edit with its ``cleared_names`` and ``reused_names``: the names that columns have taken from dropped ones.
 
-    Only the registered ``schemas``, the newest first, show a drop: workers may store a new column before it is applied, and a
-    rebuild leaves a dropped one only in the log. ``missed_edits`` are the ``recorded_edits`` after the stored rows.
+    Only the registered ``schemas``, the newest first, show that a column was dropped: workers may store a new column before it is
+    applied, and after a rebuild only the log has a dropped one. ``missed_edits`` are those ``recorded_edits`` of the table that
+    were made after its rows were stored.
     """
     cleared_names = {name for column in edit.declared.columns for name in _list_missed_names(column, missed_edits)}
     reused_names = set[str]()
@@ -226,7 +239,7 @@ def find_cleared_columns(
 
 
 def _list_missed_names(column: SqlColumn, missed_edits: Sequence[RecordedEdit]) -> set[str]:
-    """Return the names of a column that were those of others before some edits."""
+    """Return the names of a column that belonged to other columns before some edits."""
     earlier_names = column.names
     for edit in reversed(missed_edits):
         earlier_names = trace_names(earlier_names, edit)
@@ -267,6 +280,7 @@ def _list_conditions(table: SqlTable) -> set[tuple[str, ...]]:
 
 
 def _read_schema(declared: SqlTable, schema: Mapping[str, Any], description: Mapping[str, str]) -> SqlTable:
+    """Return the declaration from which a registered schema was made. ``description`` and ``declared`` supply what it lacks."""
     rules = TableRules.of(schema)
     assert rules is not None
     fields = [field for field in schema["fields"] if SQL_TYPE in field and not field["name"].startswith("__")]
@@ -352,7 +366,7 @@ def _read_description(table: SqlTable, description: Mapping[str, str]) -> SqlTab
 
 
 def _drop_unusable_options(table: SqlTable) -> SqlTable:
-    """Return a table whose options only name its columns. They may be from another declaration than these."""
+    """Return a table without the options that name unknown columns. Options and columns may be from different declarations."""
     names = {column.name for column in table.columns}
     return replace(
         table,

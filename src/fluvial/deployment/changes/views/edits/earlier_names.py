@@ -1,7 +1,9 @@
-"""Says under which names older records have a column. Pure.
+"""Traces the names of a table's column back through recorded edits, so that a rebuild finds its values in older records.
 
-An edit that reuses a name lists it in ``cleared_columns``. If that name also has a previous definition in ``columns``, a renamed
-column has taken it, and had only the names in that definition. Otherwise the column is new.
+A `RecordedEdit` has the previous definition of each edited column in ``columns``, by the column's name after the edit. The
+``names`` of a definition are all names that the column had then. If the edit gives a column a name that another column had
+before, it lists that name in ``cleared_columns``. If the name is also in ``columns``, a renamed column has taken it, and
+previously had only the names in that definition. Otherwise the column is new.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,7 +16,7 @@ ABSENT_SUFFIX = "__absent"
 
 
 def find_definition(names: Sequence[str], edit: RecordedEdit) -> Mapping[str, Any] | None:
-    """Return what an edit has recorded about the column that has some names afterwards."""
+    """Return the previous definition of the column that has ``names`` after an edit; None if the edit has recorded none."""
     return next((edit.columns[name] for name in names if name in edit.columns), None)
 
 
@@ -28,7 +30,7 @@ def trace_names(names: tuple[str, ...], edit: RecordedEdit) -> tuple[str, ...]:
 
 
 def has_taken_name(names: Sequence[str], old_name: str, edits: Sequence[RecordedEdit]) -> bool:
-    """Return whether some edits have given the column ``old_name`` a reused one of some names."""
+    """Return whether one of the edits has renamed the column ``old_name`` to one of ``names`` that another column had before."""
     for edit in reversed(edits):
         if old_name in edit.cleared_columns:  # it was another column before
             return False

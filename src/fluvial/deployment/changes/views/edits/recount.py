@@ -1,4 +1,8 @@
-"""Counts what the edit of one table does to its present rows, outside of a plan."""
+"""Counts again which rows and values an edit of one table would lose, while `fluvial apply` is running.
+
+Workers go on storing records after a plan is made. So once all workers enforce a new NOT NULL, `fluvial apply` repeats the plan's
+count on the present rows. Nothing is changed here.
+"""
 
 from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord
 from fluvial.base.transport.registry import Registry
@@ -19,7 +23,9 @@ from fluvial.stream_apps.plan.views.step import TableStep
 def recount_edit(
     settings: Settings, catalog: Catalog, registry: Registry, deployment: DeploymentRecord, table: SqlTable
 ) -> tuple[TableEdit, EditCounts]:
-    """Return the edit, and its counts with all acknowledged records. Blocking.
+    """Return how a table's declaration has changed, and how many rows and values that removes or alters. Blocking.
+
+    The counts cover the stored rows, and all later records that Kafka has acknowledged.
 
     Raises:
         ChangeError: a file of the table is lost.

@@ -1,7 +1,8 @@
-"""Reads the records that are older than an edit, so that they give the rows that the edit has left.
+"""Records each edit of a table, and lets a later rebuild read older records as the table was declared when they were written.
 
-Under the present declaration alone, an old record would get today's default. And if a new check refused the newest version of a
-row, the version before it would count again. A new column would get the values of a dropped one with its name.
+The rebuild then gets the same rows as the edit has left. Under the present declaration alone, an old record would get today's
+default. If a new check refused the newest version of a row, the version before it would count again. And a new column would get
+the values of a dropped one with its name.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,7 +32,10 @@ from fluvial.stream_apps.worker.validation import Rejection
 
 
 def record_edit(edit: TableEdit, end_offsets: Sequence[int], generation: int) -> RecordedEdit:
-    """Return what it takes to get the previous declaration from the new one. ``generation`` is the table's afterwards."""
+    """Return the record of an edit, which has all that is needed to derive the previous declaration from the new one.
+
+    ``end_offsets`` are the offsets from which the new declaration applies. ``generation`` is the table's generation afterwards.
+    """
     columns = {new.name: encode_column(old) for old, new in edit.column_pairs if old != new}
     checks = encode_checks(edit.deployed)
     cleared_columns = sorted(edit.reused_names)
@@ -39,12 +43,12 @@ def record_edit(edit: TableEdit, end_offsets: Sequence[int], generation: int) ->
 
 
 def encode_checks(table: SqlTable) -> dict[str, list[str]]:
-    """Return `RecordedEdit.checks`."""
+    """Return the stored form of a table's checks: the columns that each reads, by its condition."""
     return {check.condition: list(check.columns) for check in table.checks}
 
 
 def encode_column(column: SqlColumn) -> dict[str, Any]:
-    """Return a value of `RecordedEdit.columns`."""
+    """Return the stored form of a column's definition."""
     default = column.default
     return {
         "names": list(column.names),
@@ -58,7 +62,7 @@ def encode_column(column: SqlColumn) -> dict[str, Any]:
 def _undo_edit(table: SqlTable, edit: RecordedEdit, later_names: Mapping[str, tuple[str, ...]]) -> SqlTable:
     """Return a table with its present columns and keys, but with the types, defaults and constraints before an edit.
 
-    ``later_names`` are those of each column just after it. What the edit says about other names concerns other columns.
+    ``later_names`` has the names of each column just after the edit. What the edit says about other names concerns other columns.
     """
     columns = []
     checked_names = set[str]()
@@ -116,7 +120,7 @@ class EditReplay:
             self._record_names.insert(0, names)
 
     def _hide_names(self, edit_number: int) -> dict[str, str]:
-        """Return other names for the columns whose present ones meant something else before an edit."""
+        """Return a placeholder name, which no record has, for each column whose present name did not mean it before an edit."""
         record_names = self._record_names[edit_number]
         return {name: name + ABSENT_SUFFIX for name, names in record_names.items() if names[:1] != (name,)}
 
@@ -130,7 +134,11 @@ class EditReplay:
         return replace(renamed, columns=columns, checks=())
 
     def read_events(self, edit_number: int, table: StoredTable, flow: Flow, rows: I64) -> tuple[pa.Table, I64]:
-        """See `ReadEvents`. A record that an edit has made invalid still replaces earlier versions, and has repetitions."""
+        """Decode some ``rows`` of the batch in ``flow``, which precede an edit. Return the converted rows and their offsets.
+
+        This replaces the table operator's usual decoding. A record that was valid until an edit is returned too, because it still
+        replaces earlier versions and has repetitions. A record that was never valid gets a dead letter.
+        """
         decoded = open_table(self.declare_for_decoding(edit_number), self._workspace, table.partition)
         records, offsets = read_as_declared(decoded, flow, rows)
         records = records.rename_columns({hidden: name for name, hidden in self._hide_names(edit_number).items()})
@@ -150,7 +158,7 @@ class EditReplay:
         return take_rows(new_rows, ~is_refused), offsets[~is_refused]
 
     def remove_invalid_events(self, edit_number: int, table: StoredTable) -> None:
-        """Must follow the last record before an edit."""
+        """Remove the events that an edit has made invalid. Call it after the last record before that edit."""
         numbers = table.history.event_base + self._removed_offsets[edit_number]
         if len(numbers) and not table.declared.primary_key:
             table.erase(lambda events: np.isin(offset_of_event(numbers_of(events, ID)), numbers))

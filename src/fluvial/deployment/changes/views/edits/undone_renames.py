@@ -1,7 +1,9 @@
-"""Lets a table that returns to a snapshot read the later records, whose columns may have other names. Pure.
+"""Lets a table that an *undo* returns to a snapshot read the later records, whose columns may have been renamed since.
 
-An undo forgets the types, defaults and checks of the edits since the snapshot, but keeps what they say about names. A last edit
-then renames the columns back. So an undo of that undo can follow each column too.
+A table has a list of recorded edits, by which a rebuild decodes each record as it was declared when it was written. Each edit has
+the previous definitions of its columns by their new names, and ``cleared_columns``: the names that it takes from other columns.
+An undo rewrites the edits since the snapshot: it forgets their types, defaults and checks, but keeps what they say about names. A
+last edit then renames the columns back, so that an undo of this undo can follow each column too.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,18 +14,21 @@ from fluvial.deployment.changes.views.edits.earlier_names import ABSENT_SUFFIX
 from fluvial.deployment.changes.views.edits.replay import encode_checks, encode_column
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 
-# For each restored column, the name with which it is declared at some time, and then its previous ones.
+# For each restored column, its names at one point in the list of edits: first the declared name, then the earlier ones.
 ColumnNames = Mapping[str, tuple[str, ...]]
 # In a definition that an undo has recorded: all names of the column afterwards. It no longer has the undone ones.
 _RESTORED_NAMES = "restored_names"
 
 
 class UndoneRenames:
-    """The renames among the ``present_edits`` of a table that have followed the ``restored_edits`` of a snapshot.
+    """Computes which renames an undo takes back, and the edits that it records for them.
+
+    ``table`` is the restored declaration. ``restored_edits`` are the table's edits as of the snapshot, and ``present_edits`` its
+    edits now. ``end_offsets`` are the present ends of its topic, at which the columns are renamed back.
 
     Attributes:
-        edits: those that follow the restored ones after the undo.
-        new_names: the restored names of the renamed columns, by their present ones.
+        edits: the edits to record after ``restored_edits``.
+        new_names: the restored name of each renamed column, by its present name.
     """
 
     def __init__(
@@ -61,6 +66,7 @@ class UndoneRenames:
         return RecordedEdit(edit.end_offsets, columns, encode_checks(self._table), sorted(cleared_names))
 
     def _rename_back(self, names: ColumnNames, end_offsets: Sequence[int]) -> RecordedEdit:
+        """Return the last edit, which changes the columns from their present ``names`` to the restored ones."""
         columns = {
             column.name: encode_column(column)
             | {"names": list(names[column.name]), _RESTORED_NAMES: list(column.names)}
@@ -74,7 +80,7 @@ class UndoneRenames:
 
 
 def _list_later_edits(restored: Sequence[RecordedEdit], present: Sequence[RecordedEdit]) -> list[RecordedEdit]:
-    """Compare offsets, because an earlier undo may have replaced the restored edits."""
+    """Return the present edits that follow the restored ones. Offsets decide, as an earlier undo may have rewritten the edits."""
     last_position = _find_position(restored[-1]) if restored else 0
     restored_count = sum(_find_position(edit) == last_position for edit in restored)
     simultaneous_edits = [edit for edit in present if _find_position(edit) == last_position]
