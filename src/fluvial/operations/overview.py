@@ -1,4 +1,7 @@
-"""A single look at a deployment, for ``fluvial status``. What cannot be read is a problem, and hides nothing else."""
+"""Collects the state of the servers, tables and views once, for ``fluvial status``.
+
+If a part cannot be read, that is reported as a problem, and the other parts are still shown.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
@@ -24,7 +27,11 @@ MAX_SAMPLED_TABLES = 12
 
 
 def read_overview(settings: Settings, status: Status, stopped_servers: Sequence[str]) -> DeploymentStatus:
-    """Return the assessed state. ``stopped_servers`` are processes of the local cluster. Blocking."""
+    """Return the state of the deployment, with the problems that follow from it. Blocking.
+
+    ``status`` has the answers of Kafka, the registry and Cassandra. ``stopped_servers`` names the stopped processes of the local
+    cluster.
+    """
     view = DeploymentStatus(settings.clients.now_ms())
     failures = []
     if not isinstance(status.kafka, NotAnswering):
@@ -53,7 +60,10 @@ def read_running_command(settings: Settings, status: Status) -> "LeaseHolder | N
 
 
 def observe_deployment(settings: Settings, catalog: "Catalog", max_sampled_tables: int) -> DeploymentStatus:
-    """Connect, return the state of everything but the servers, and disconnect. The state is not assessed yet. Blocking."""
+    """Connect, return the state of everything but the servers, and disconnect.
+
+    It does not call `assess` for problems. Blocking.
+    """
     from fluvial.deployment.monitoring.observer import DeploymentObserver  # loads numba
 
     with closing(DeploymentObserver(settings, catalog, timeout_seconds=TIMEOUT_SECONDS)) as observer:

@@ -1,4 +1,8 @@
-"""The options of `fluvial plan` and `fluvial apply`, the plan that they make, and the result of carrying it out."""
+"""The options of `fluvial plan` and `fluvial apply`, the plan that they make, and the result of carrying it out.
+
+The planner fills these classes, the command prints them, and the steps read them. A "copy" here is the topic of fluvial that a
+copier fills from an external topic, its source. A gap is a range of records that Kafka has deleted before they were read.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -27,11 +31,9 @@ if TYPE_CHECKING:
 # "copy": the declaration of an external topic has changed.
 # "alter": the columns of a table that is declared in SQL have changed.
 # "configure": topics need a longer retention, or more replicas in sync.
-# "restore": the table of a view gets the rows back that Cassandra has lost.
-# "resize": the state of all tables and views moves into other tasks.
-# "resolve": a rule that is no longer declared has alerts that fire.
-# "skip": sinks continue after records that Kafka has deleted.
-# "convert": it is of an earlier release; see `fluvial.operations.upgrade`.
+# "restore": the Cassandra table of a view gets the rows back that Cassandra has lost. "resize": the state of all tables and views
+# moves into other tasks. "resolve": a rule that is no longer declared has alerts that fire. "skip": sinks continue after records
+# that Kafka has deleted. "convert": the deployment is of an earlier release; see `fluvial.operations.upgrade`.
 Action = Literal[
     "convert",
     "resize",
@@ -70,8 +72,8 @@ class PlanOptions:
         fills_tables: rebuild the stored tables that lack something of the archive, even if no view needs it.
         restored: the tables that `fluvial storage restore` rebuilds from other rows, by name.
         restored_rows: the views whose frozen rows return to those of a snapshot.
-        snapshot_views: the states that its rebuilt views can continue. One run uses them up.
-        survey: what it has found of the deployment and its backup.
+        snapshot_views: the states in a snapshot that rebuilt views can continue. Only one run can use them.
+        survey: what `fluvial storage restore` has found out about the deployment and its backup.
     """
 
     incomplete: bool = False
@@ -88,7 +90,10 @@ class PlanOptions:
 
     @property
     def forgets_named_gaps(self) -> bool:
-        """Whether the accepted gaps of the tables in ``rebuild`` count as repaired. The other options are other remedies."""
+        """Whether the accepted gaps of the tables in ``rebuild`` count as repaired.
+
+        With ``incomplete`` or ``fills_tables``, the user has chosen another remedy.
+        """
         return self.forgets_gaps and not (self.incomplete or self.fills_tables)
 
 
@@ -97,9 +102,9 @@ class Change:
     """What happens to a view, a table, or the copy of an external topic.
 
     Attributes:
-        name: its name.
+        name: the name of the view, table or topic.
         action: the kind of change.
-        generation: of its rows afterwards.
+        generation: the generation of its rows after the change.
         reasons: what differs.
         effects: what `fluvial apply` does.
         losses: what cannot be restored afterwards.
@@ -130,8 +135,8 @@ class NewCopy:
     """A copy that replaces the present one.
 
     Attributes:
-        source: the offsets of the source that it has, at the time of the plan.
-        lacks_until_ms: no event that it lacks is later; None if it lacks none.
+        source: the range of offsets in the external topic that it will contain, at the time of the plan.
+        lacks_until_ms: the latest event time at which the new copy may lack events; None if it lacks none.
     """
 
     source: Log
@@ -140,7 +145,10 @@ class NewCopy:
 
 @dataclass(frozen=True, slots=True)
 class CopyChange:
-    """What happens to the copy ``topic``. Without a ``new_copy``, it keeps its events. The texts are as in `Change`.
+    """What happens to the copy ``topic``.
+
+    Without a ``new_copy``, it keeps its events. ``effects``, ``losses``, ``reasons`` and ``needs`` are texts for the user, as in
+    `Change`.
 
     Attributes:
         first_offsets: copiers skip to these offsets of the source, by partition.
@@ -162,11 +170,11 @@ class Refill:
     """How the table of a view gets the rows back that Cassandra has lost.
 
     Attributes:
-        generation: that of the rows in the storage and the result topic.
-        writes_rows: whether these fit the declaration.
+        generation: the generation of the rows in the storage and the result topic.
+        writes_rows: whether those rows fit the declaration, and so are written to Cassandra.
         has_gap: whether they may lack changes.
         is_exact: whether the table is right afterwards. Otherwise a rebuild follows.
-        is_only_behind: whether it has lost nothing, and only lacks the changes in a gap of the sinks.
+        is_only_behind: whether the table only lacks the changes that Kafka has deleted before the sinks had written them.
     """
 
     view: str
@@ -183,11 +191,12 @@ class SeedPlan:
 
     Attributes:
         tables: how to make their seeds, and those of the views over them.
-        continued_topics: those of the running views with whose states new readers begin.
-        histories: those of all views, by name. New readers begin with the frozen rows in their tables.
+        continued_topics: the topics of the running views with whose states new readers begin.
+        histories: the earlier results of each view, by name. New readers begin with the frozen rows in their tables.
         continuations: the views that continue a stored state instead of computing it, by name.
         snapshot_candidates: the views that should continue a snapshot, because a gap keeps some from their present state.
-        replayed_views: the continued states. Unless they are of a snapshot, `fluvial apply` only reads them when it begins.
+        replayed_views: the loaded states of a snapshot that views continue. None if they continue the workers' checkpoints, which
+            `fluvial apply` only reads when it begins.
     """
 
     tables: tuple[TableSeeds, ...] = ()
@@ -208,12 +217,12 @@ class Alterations:
     """What happens while the services pause, apart from the rebuilds.
 
     Attributes:
-        lost_topics: those whose checkpoints do not fit their logs, or are no longer needed.
-        dropped_tables: of removed views.
-        dropped_topics: those of these views, and the task topics of dropped stored tables.
-        released_topics: those of the dropped tables and views that stay, and whose records Kafka may then expire.
+        lost_topics: the topics whose checkpoints do not fit their logs, or are no longer needed.
+        dropped_tables: the Cassandra tables of removed views.
+        dropped_topics: the topics of these views, and the task topics of dropped stored tables.
+        released_topics: the topics that outlive their dropped table or view, and whose records Kafka may then expire.
         copies: what happens to the changed external topics.
-        tables_to_validate: those that get a NOT NULL without a rebuild; see `edits.required_columns`.
+        tables_to_validate: the tables that get a NOT NULL without a rebuild; see `edits.required_columns`.
         blocked_views: the views that cannot be read while their rows are switched.
     """
 
@@ -231,9 +240,9 @@ class KeptRows:
     """What happens to the rows that cannot be computed again.
 
     Attributes:
-        saved_views: those whose events expire, so that their rows belong in the storage.
-        refills: for those of them whose tables have lost rows.
-        restored: see `PlanOptions.restored_rows`.
+        saved_views: the views whose events expire, so that their rows belong in the storage.
+        refills: one for each of these views whose Cassandra table has lost rows.
+        restored: the rows of a snapshot to which the frozen rows of a view return, by view.
     """
 
     saved_views: tuple[str, ...] = ()
@@ -251,7 +260,8 @@ class ChangePlan:
         notes: what the user should know about the unchanged views.
         incomplete_tables: what each stored table lacks afterwards, if anything.
         left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
-        deployment: the record with the rebuilds, in the current revision. It lacks their offsets until the seeds are made.
+        deployment: the deployment record with the planned rebuilds, still in the current revision. It lacks the offsets of these
+            rebuilds until the seeds are made.
         new_declarations: what services will run, unless they do already.
     """
 
@@ -296,7 +306,7 @@ class ChangePlan:
 
 
 def table_effects(table: TableChange) -> Iterator[str]:
-    """Yield what `fluvial apply` does to a table."""
+    """Yield what `fluvial apply` does to the Cassandra table of a view."""
     if table.is_missing:
         yield "create its Cassandra table"
     if table.replaced_because:

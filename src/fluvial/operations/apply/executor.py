@@ -21,11 +21,18 @@ class Step[Context]:
 
 @dataclass(frozen=True)
 class PlanAgain(Step[object]):
-    """Ends a plan that only lets views continue that stand still. Nothing else can be planned before that."""
+    """Tells the caller to make a further plan after this one.
+
+    It ends a plan that only gets stopped views running again, as after an interrupted resize. Other changes can only be planned
+    afterwards.
+    """
 
 
 def execute[Context](steps: Iterable[Step[Context]], context: Context, journal: Journal | None = None) -> None:
-    """Run steps, for the holder of the lease. Those that prepare a plan precede its operation, and have no journal."""
+    """Run steps in order, and record each finished one in the journal. The caller must hold the lease.
+
+    Steps that prepare a plan run before their operation is recorded, and so get no ``journal``.
+    """
     for step in steps:
         step.run(context)
         if journal is not None:

@@ -1,4 +1,7 @@
-"""What a rebuilt view keeps of its past: the rows in its table, or its whole state. Importing this does not load DuckDB."""
+"""Describes what a rebuilt view keeps of its past: the rows in its Cassandra table, or its whole stored state.
+
+The planner of `fluvial apply` decides this, and the code that makes seeds acts on it. Importing this module does not load DuckDB.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -14,7 +17,7 @@ class ViewHistory:
     """The results that a view has had so far.
 
     Attributes:
-        table: what becomes of its table, as its frozen rows experience it. It is None if the view is new.
+        table: the change of its Cassandra table, as far as it affects the frozen rows. It is None if the view is new.
         is_readable: whether the table has all rows of the view, so that other views can begin with them.
         frozen_rows: the rows that its last rebuild did not compute. They may be missing, or follow from an earlier query.
         scanned_names: the views from whose rows all of its own rows follow.
@@ -30,7 +33,7 @@ class ViewHistory:
     dropped_before_ms: int = 0
 
     def trusts(self, scanned_name: str) -> bool:
-        """Return whether it loses nothing if it replaces its rows by what follows from the table of another view."""
+        """Return whether this view can be computed again from the Cassandra table of a view that it reads, without a loss."""
         return self.table is None or scanned_name in self.scanned_names
 
 
@@ -45,7 +48,8 @@ class Continuation:
         view: the view with the plan that has written that state.
         snapshot_id: the snapshot with the state, or `PRESENT_STATE` for the checkpoints of the workers.
         rebuild: its last rebuild before that state, which says what the state lacks.
-        gaps: what it may miss of each table whose records since the snapshot are gone, if events have expired since.
+        gaps: by table, the events that the view may miss. That happens if Kafka has deleted the records since the snapshot, and
+            events have expired meanwhile.
         deployed_tables: the declarations with which workers have read the tables that are converted now, by name.
         is_resumed: whether it continues the seeds of an interrupted run instead.
         deployed_view: its plan with the names that the columns have in that state, if some are renamed now.

@@ -1,4 +1,7 @@
-"""Does the work of `fluvial init` and `Fluvial.provision`, for the holder of the lease. The functions block."""
+"""Creates the topics, schemas and tables of new declarations, and stores these for the services.
+
+This is the work of `fluvial init` and `Fluvial.provision`. The caller holds the lease, and the functions block.
+"""
 
 from contextlib import nullcontext
 from dataclasses import replace
@@ -20,7 +23,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 
 def create_missing(settings: Settings, catalog: Catalog) -> ProvisioningReport:
-    """Create and verify the topics, schemas and tables of a catalog. Raises like `provision`."""
+    """Create and verify the topics, schemas and tables of a catalog. It passes on the errors of `provision`."""
     check_new_sources(catalog)
     if catalog.tables:
         require_recorded_schemas(settings)
@@ -33,7 +36,7 @@ def create_missing(settings: Settings, catalog: Catalog) -> ProvisioningReport:
 
 
 def store_first_declarations(settings: Settings, catalog: Catalog, applied: AppliedDeclarations | None) -> None:
-    """Let services run a catalog that `create_missing` has prepared. The ``applied`` declarations have no SQL.
+    """Let services run a catalog that `create_missing` has prepared. ``applied`` is what is stored so far, and must have no SQL.
 
     Raises:
         ChangeError: one of its views needs `fluvial apply`.
@@ -67,7 +70,7 @@ def _extends(table: SqlTable | None, deployed: SqlTable) -> bool:
 
 
 def apply_additions(settings: Settings, catalog: Catalog) -> None:
-    """Do what `fluvial apply` does, without a user.
+    """Apply the declarations as `fluvial apply` does, but refuse a loss instead of asking the user.
 
     Raises:
         ChangeError: the plan loses or needs something.

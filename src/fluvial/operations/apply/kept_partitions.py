@@ -1,6 +1,7 @@
 """Lets the topic of a table keep its number of partitions when it is created again, after a loss or for a new copy.
 
-With the default instead, workers could no longer share it, and frozen totals could not be continued.
+A "new copy" replaces the copy of an external topic. With the default number of partitions instead, workers could no longer share
+the topic, and frozen totals could not be continued.
 """
 
 from collections import Counter
@@ -17,7 +18,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 def with_kept_partitions(
     settings: Settings, catalog: Catalog, stored_counts: Mapping[str, int] | None = None
 ) -> Settings:
-    """Return settings with the present or last number of each table for which the user has chosen none. Blocking.
+    """Return settings that fix the present or last partition count of each table, unless the user has chosen one. Blocking.
 
     ``stored_counts`` are the numbers in a backup, by topic.
     """
@@ -37,7 +38,10 @@ def with_kept_partitions(
 
 
 def count_origin_partitions(checkpoint: Mapping[str, Any]) -> int:
-    """Return how many partitions the table's own topic had at a checkpoint. Tasks have an offset for each."""
+    """Return how many partitions the table's own topic had at a checkpoint.
+
+    The checkpoint of a task has an offset for each of these partitions.
+    """
     histories = (component.get("history", {}) for component in checkpoint.get("components", {}).values())
     counts = (len(history["origin_offsets"]) for history in histories if "origin_offsets" in history)
     return max(counts, default=int(checkpoint.get("partitions", 0)))

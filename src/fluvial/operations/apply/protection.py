@@ -1,4 +1,7 @@
-"""Takes the snapshot with which a change can be undone."""
+"""Takes a snapshot before `fluvial apply` changes anything, so that the user can undo the change, and another after a resize.
+
+The returned `Protection` has a note for the user, and says whether the change loses data that no snapshot can bring back.
+"""
 
 import logging
 from collections.abc import Sequence
@@ -15,7 +18,7 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 log = logging.getLogger(__name__)
 
-# The reason of a snapshot names so many changes.
+# The reason of a snapshot names at most this many changes.
 NAMED_CHANGES = 3
 
 
@@ -36,7 +39,7 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan, optio
         for change in changes
         if change.loses_data and not _is_accepted(change, options)
     }
-    # What these lose is gone already, or stays in the backup.
+    # What the damaged and lost tables and their views lose is gone already, or stays in the backup.
     lost_names = {name.removeprefix(TABLE_PREFIX) for name in (*damaged_steps, *lost_tables)}
     endangered -= {*lost_names, *(view.name for view in catalog.views if not lost_names.isdisjoint(view.tables))}
 
@@ -89,7 +92,7 @@ def _list_restored_lost_tables(plan: ChangePlan) -> list[str]:
 
 
 def protect_resized_views(settings: Settings) -> None:
-    """Take a snapshot, from which a restore need not move the state again. Blocking."""
+    """Take a snapshot after a resize, so that a restore need not move the state into the new tasks again. Blocking."""
     try:
         if keeper := open_keeper(settings):
             keeper.take("after resize")

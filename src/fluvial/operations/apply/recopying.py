@@ -1,7 +1,10 @@
 """The part of `fluvial apply` that replaces the copy of an external topic, or continues it with another declaration.
 
-From `suspend` to `release`, the position says that the copy is being replaced, and is otherwise that of the previous copy. So
-copiers stand by, and after an interruption the next plan begins the new copy again.
+The copy is the topic of fluvial into which copiers convert the records of the external topic, its source. Its position is a
+control record with the offsets that copiers have reached in the source, and the history of the declarations that they have used.
+
+From `Recopying.suspend` to `Recopying.release`, the position is still that of the previous copy, but flagged as being replaced.
+So copiers stand by, and after an interruption the next plan begins the new copy again.
 """
 
 import asyncio
@@ -100,7 +103,7 @@ class Recopying:
                 )
             self._report(ProgressUpdate(self._topic.name, "waiting until its copiers stand by"))
             self._settings.clients.sleep(POLL_SECONDS)
-        # Copiers that record no history overwrite the mark as long as they run.
+        # Copiers that record no history overwrite the flag as long as they run.
         asyncio.run(_update_position(self._settings, self._topic.name, begin))
 
     def delete(self) -> None:

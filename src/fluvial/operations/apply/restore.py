@@ -1,4 +1,8 @@
-"""Does the work of `fluvial storage restore`. The registry and the stores come first, because the plan reads them."""
+"""Does the work of `fluvial storage restore`: asks the user, repairs what is missing, and rebuilds tables and views.
+
+The schema registry, the servers and the storage are repaired first, because the plan reads them. The rest is planned and run like
+`fluvial apply`.
+"""
 
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -24,7 +28,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 @dataclass(frozen=True, slots=True)
 class RestoreDialog(Dialog):
-    """The `Dialog` of a restore.
+    """The callbacks with which a restore talks to its user, in addition to those of `fluvial apply`.
 
     Attributes:
         confirm: asks a question, and raises an exception unless the user agrees.
@@ -61,7 +65,7 @@ class PrepareStores(Step[Dialog]):
 
 
 def restore_deployment(settings: Settings, request: RestoreRequest, dialog: RestoreDialog) -> None:
-    """Recover from a loss, or return to a snapshot, for the holder of the lease. Blocking; raises like `converge`."""
+    """Recover from a loss, or return to a snapshot, for the holder of the lease. Blocking; raises `FluvialError`."""
     with lease_files(settings), ExitStack() as files:
         registry = LostRegistry(settings)
         if registry.topics:
@@ -91,7 +95,10 @@ def restore_deployment(settings: Settings, request: RestoreRequest, dialog: Rest
 
 
 def _load_recovered_catalog(settings: Settings) -> Catalog:
-    """An edit of the files is no part of a recovery, unless it is half applied, or declares a dropped table again."""
+    """Return the declarations to recover, which are usually the applied ones.
+
+    The declaration files are used instead if an edit is half applied, or if they declare a dropped table again.
+    """
     unfinished = Journal(settings).operation
     is_recovering = unfinished and unfinished.restore and not unfinished.restore.snapshot
     deployment, stored = read_revision(settings)
@@ -113,7 +120,10 @@ def _show_or_leave(
     catalog: Catalog,
     plan: ChangePlan,
 ) -> None:
-    """Show a plan. After a loss, a script may give its consent to the `fluvial apply` that follows."""
+    """Show a plan, and stop there if a script recovers lost tables without the consent that the plan needs.
+
+    The restore then stays in the journal, and the script can finish it with `fluvial apply`.
+    """
     dialog.show_plan(settings, catalog, plan)
     request = operation.restore
     is_plain_restore = request and request.backup and not request.snapshot and not request.incomplete

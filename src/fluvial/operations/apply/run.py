@@ -40,7 +40,7 @@ class Dialog:
 def add_unfinished(
     settings: Settings, catalog: Catalog, options: PlanOptions, unfinished: Operation | None
 ) -> PlanOptions:
-    """Return the options with what an unfinished operation needs."""
+    """Return the options, extended by the remaining work of an unfinished restore, if there is one."""
     if not (settings.storage.url and catalog.tables):
         return options
     require_recorded_schemas(settings)
@@ -102,7 +102,7 @@ def converge(settings: Settings, catalog: Catalog, options: PlanOptions, operati
 
 
 def carry_out(run: Run, operation: Operation) -> None:
-    """Execute the steps of an applicable plan. One without changes is no operation, unless it finishes one."""
+    """Execute the steps of an applicable plan. The journal records it only if it has changes, or finishes an operation."""
     plan = run.plan
     if plan.changes or run.journal.operation:
         run.journal.begin(replace(operation, steps=plan.describe_steps()))

@@ -13,7 +13,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 
 @dataclass(frozen=True, slots=True)
 class PlanSources:
-    """The declarations, the deployed state, and the clients with which a plan reads more of it."""
+    """The declarations, the deployed state, and the clients for the registry and for the rows in Cassandra."""
 
     settings: Settings
     catalog: Catalog
@@ -31,7 +31,7 @@ class Damage:
         widened: the topics that have got more partitions.
         generations: for each view that has lost rows or records, the generation of these.
         new_copies: the external topics that are copied again, by the name of the copy.
-        repaired_copies: the copies whose gaps the user declares repaired.
+        repaired_copies: the copies of external topics whose skipped records the user says were sent again.
     """
 
     emptied: Collection[str]

@@ -1,4 +1,8 @@
-"""Decides whether the ledger of one view and partition agrees with the log and the dead letters. No server is contacted."""
+"""Decides whether the ledger of one view and partition agrees with the log and the dead letters. No server is contacted.
+
+`fluvial audit` counts the records and dead letters in Kafka, and this module compares the numbers. A "ledger line" has a worker's
+counts for one view and partition: the records read, and their outcomes, up to the offset that it "covers".
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -9,11 +13,14 @@ from fluvial.stream_apps.plan.views.shuffle_schemas import SHUFFLE_SUFFIX
 
 @dataclass(frozen=True, slots=True)
 class LogAccount:
-    """The content of a partition's log: its begin and end offsets, and the number of records before ``covered``.
+    """What the audit has counted in the log of a partition.
 
-    ``seeded`` of them precede the first offset of a view that has begun with the stored table, or after other views.
-    In a task topic, the contents of packs count.
-    The ledger may have up to ``uncountable`` more, from packs that are deleted or fenced.
+    Attributes:
+        begin, end: the first offset that Kafka has, and the end offset.
+        covered: the offset up to which the ledger has counted.
+        present: the number of records before ``covered``. In a task topic, the records inside the packs count.
+        seeded: how many of these precede the first offset of a view that has begun with the stored table, or after other views.
+        uncountable: in a task topic, how many more records the ledger may have, from packs that are deleted or fenced.
     """
 
     begin: int
@@ -33,8 +40,8 @@ class LogAccount:
 class DeadLetterCount:
     """The number of distinct records in a topic of dead letters.
 
-    ``cut`` means that retention or an erasure has deleted some of them, ``shared`` that some may belong to an older generation,
-    because dead letters do not contain theirs.
+    ``cut`` means that retention or an erasure has deleted some of them. ``shared`` means that some may belong to an older
+    generation, which a dead letter does not name.
     """
 
     topic: str
@@ -68,7 +75,7 @@ class AuditedLine:
 def check_account(
     place: tuple[str, int, str], ledger: LedgerLine | None, log: LogAccount, dead: DeadLetterCount
 ) -> AuditedLine:
-    """Check one ledger line and describe its problems."""
+    """Check one ledger line and describe its problems. ``place`` is its topic, its partition and the name of its view."""
     if ledger is None:
         note = "nothing read yet" if log.end > log.begin else "empty"
         return AuditedLine(*place, None, log, dead, (), (note,))

@@ -1,4 +1,9 @@
-"""``fluvial audit``: checks the ledger, the rows of views, and the copies of external topics."""
+"""``fluvial audit``: checks the ledger, the rows of views, and the copies of external topics.
+
+The ledger must account for each record in Kafka. The Cassandra table of a view must have the rows that DuckDB returns for its
+query. A copy must have the events that its external topic converts to. Users can divide a large audit by partitions; the audit
+that has partition 0 then compares all rows and copies.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import closing

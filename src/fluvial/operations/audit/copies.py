@@ -1,4 +1,7 @@
-"""Audit the copy of an external topic: convert its source again, and compare the events.
+"""Audits the copy of an external topic for `fluvial audit`: converts the source again, and compares the events.
+
+The copy is the topic of fluvial that copiers fill, and the source is the external topic. The "position" is a control record with
+the offsets that copiers have reached in the source, and the declarations that they have used.
 
 Copiers may run meanwhile. The position is read first, then the copy's ends, then the source's ends. So the copy must have
 the events of all records before the position, and can only have the events of records that are read.
@@ -166,7 +169,7 @@ class _SourceScan:
             self.missing_letters[records.partition] = replace(earlier, count=count, last_offset=offsets[-1])
 
     def find_gap_ends(self, ranges: Ranges) -> dict[int, int]:
-        """Return the offset after the last one without a record, for the partitions that have such."""
+        """Return the offset after the last gap in the offsets, for each partition that has a gap."""
         at_end = {partition: end for partition, (_, end) in ranges.items() if self._next_offset(partition) < end}
         return self._gap_ends | at_end
 
@@ -180,7 +183,10 @@ class _SourceScan:
         self._next_offsets[records.partition] = int(records.offset[-1]) + 1
 
     def _drop_dead_lettered(self, records: RecordColumns) -> RecordColumns:
-        """Such a record may fit now, as when its schema was unknown. The timestamp excludes records of a replaced source."""
+        """Leave out the records with a dead letter. They may convert by now, for example if their schema was unknown.
+
+        The timestamp must match too, because the source may have been replaced.
+        """
         if not (timestamps := self._letters.get(records.partition)):
             return records
         places = zip(records.offset.tolist(), records.timestamp.tolist(), strict=True)
@@ -262,14 +268,17 @@ class _CopyAuditor:
     # --- reading
 
     def _read_ranges(self, topic: str) -> Ranges:
-        """The ends include open transactions: a commit may reach the position's partition before the others."""
+        """Return the first and end offset of each partition.
+
+        The ends include open transactions, because a commit may reach the position's partition before the others.
+        """
         places = [(topic, partition) for partition in range(self._admin.partition_counts([topic])[topic])]
         firsts = self._admin.first_offsets(places)
         ends = self._admin.end_offsets(places)
         return {place[1]: (firsts[place], ends[place]) for place in places}
 
     def _read_source_ranges(self) -> Ranges:
-        """Return what a copier can have read."""
+        """Return the range of offsets that a copier can have read in each partition of the source."""
         source = self._position.source
         first_copied = self._position.history.first_offset
         return {
@@ -345,7 +354,7 @@ class _CopyAuditor:
                 pseudonyms=tuple(name for name in self._privacy.pseudonyms if name in fields),
                 post_ids=tuple(name for name in self._privacy.post_ids if name in fields),
             )
-            # Another order is no change of the declaration, but one of the events' bytes.
+            # Another order of the fields is no change of the declaration, but changes the bytes of the events.
             for order in sorted({tuple(fields), *(order for order in written_orders if set(order) == fields.keys())}):
                 schema = {**declaration.schema, "fields": [fields[name] for name in order]}
                 for key in keys:

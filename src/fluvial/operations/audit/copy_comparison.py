@@ -1,4 +1,7 @@
-"""Compare the events of a copy with the events that follow from its source.
+"""Compares the events in fluvial's copy of an external topic with those that follow from that topic, for `fluvial audit`.
+
+The external topic is the "source". A "variant" is one of the ways in which a copier may have converted a record, such as by an
+earlier declaration.
 
 Events do not name their records, and several records may give the same event. So both sides are multisets of 64-bit digests,
 which DuckDB compares on disk.
@@ -87,7 +90,10 @@ SELECT kind, part, count(*), min("offset"), max("offset") FROM outcomes GROUP BY
 
 @dataclass(frozen=True, slots=True)
 class CopyDifference:
-    """Some events of one partition between two offsets, inclusive: of the copy if they are repeated, else of the source."""
+    """Some wrong events of one partition, between two offsets inclusive.
+
+    The partition and the offsets are those of the copy for repeated events, and otherwise those of the source.
+    """
 
     kind: Literal["missing", "repeated", "different", "missing dead letter"]
     partition: int
@@ -123,7 +129,7 @@ class Deletions:
 
 
 class CopyComparison:
-    """Collects both sides, and compares them once. See `open_comparison`."""
+    """Collects the events of both sides in a DuckDB database, and compares them once. `open_comparison` creates it."""
 
     def __init__(self, database: Any) -> None:
         self._database = database
@@ -143,7 +149,7 @@ class CopyComparison:
         self._append("copied", records.partition, events, [records.timestamp, is_erased])
 
     def compare(self, deletions: Deletions) -> CopyOutcome:
-        """Return the result."""
+        """Return the differences, except those that the ``deletions`` can explain."""
         execute = self._database.execute
         execute(_EXPECTED)
         retained_since_ms = (deletions.copy_until_ms or 0) + TRANSACTION_MS

@@ -1,4 +1,8 @@
-"""Audits the ledger: counts the records and the dead letters in Kafka, and compares them with the counts of the workers."""
+"""Audits the ledger: counts the records and the dead letters in Kafka, and compares them with the counts of the workers.
+
+Each checkpoint has a ledger line for each view: how many records it has read up to the offset that the line "covers", and what
+became of them. `LedgerAuditor` reads Kafka for `fluvial audit`, and `accounts` decides whether the numbers agree.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -38,7 +42,7 @@ class RecordCounter:
     """Counts the records of a partition as its ledger should. In a task topic, these are the contents of the packs.
 
     Attributes:
-        counts: how many records and marks precede each of the offsets that are its keys.
+        counts: by offset, how many records and marks precede it. The caller chooses the offsets.
         router_generation: the generation of the routers whose packs the table takes now; None unless this is a task topic.
         rejections: the dead letters of the table's topic. They name a record, so only the packs show which task has it.
         rejected_packs: the offset of the pack that has each of the rejected records of this task.
@@ -62,7 +66,7 @@ class RecordCounter:
             self.counts[end] += int(sizes[records.offset < end].sum())
 
     def _count_new_records(self, pack: Pack, pack_offset: int) -> int:
-        """A router repeats records after a restart, and the table takes each of them once."""
+        """Count the records of a pack that the table takes. After a restart, a router repeats some that it has taken already."""
         if pack.generation != self.router_generation:
             self.fenced_records += len(pack.entries)
             return 0

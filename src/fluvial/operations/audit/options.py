@@ -1,4 +1,4 @@
-"""What an audit compares, and how."""
+"""The options with which `fluvial audit` compares the rows of views."""
 
 from dataclasses import dataclass, field
 

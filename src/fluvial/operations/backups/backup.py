@@ -1,6 +1,9 @@
-"""A backup is a folder with copies of snapshots, which share their files. All functions block.
+"""Does the work of `fluvial storage backup`: takes a snapshot, and copies it and its files into another folder.
 
-It has the layout of a deployment's folder, with the lists of its newest tables, so other tools read it alike.
+A backup is a folder with copies of snapshots, which share their files. It has the layout of a deployment's folder, with the table
+lists of its newest tables, so other tools read it alike. Each run also removes expired snapshots, and those from before an
+erasure. After `fluvial erase --keep-snapshots`, these stay, and the backup gets the records with which a restore repeats that
+erasure: the `ErasureChain`. All functions block.
 """
 
 import logging
@@ -110,10 +113,10 @@ class Backup:
     """One run of `fluvial storage backup`, while workers run. If it is interrupted, the earlier snapshots are intact.
 
     Attributes:
-        summary: that of the new snapshot, when it exists.
-        erased_snapshots: how many earlier ones were removed because of an erasure.
-        kept_snapshots: those that stay although an erasure has followed them, because a restore repeats it.
-        unerased_snapshots: the ids of those from before an erasure that could not be removed.
+        summary: the summary of the new snapshot, when it exists.
+        erased_snapshots: how many earlier snapshots were removed because of an erasure.
+        kept_snapshots: the snapshots that stay although an erasure has followed them, because a restore repeats it.
+        unerased_snapshots: the ids of the snapshots from before an erasure that could not be removed.
         has_unerased_versions: whether the store keeps the files of the ``erased_snapshots`` as noncurrent versions.
         refusal: the first deletion that the store has refused. The backup is valid nevertheless, and later runs try again.
     """
@@ -227,7 +230,7 @@ class Backup:
         return CopiedPartition(partition, table, list(new_files.values()), len(new_files.keys() & self._earlier_paths))
 
     def _replace_lists(self, table: ListedTable) -> None:
-        """Older lists may stay, unless they would hide the new one."""
+        """Write the list of a partition, and delete its others. If the store refuses that, they must not hide the new one."""
         rewrite_list(self._target, table)
         try:
             delete_other_lists(self._target, table)
@@ -320,7 +323,10 @@ class Backup:
         return {path for path in paths if "/partition=" in path}.union(target.list_sizes(target.views_folder))
 
     def _claim_folder(self) -> None:
-        """After a disaster, the scheduled backup of a new, empty deployment must not replace the only copy."""
+        """Mark the folder as a backup of this deployment, and refuse one that belongs to another.
+
+        After a disaster, the scheduled backup of a new, empty deployment must not replace the only copy.
+        """
         target = self._target
         is_empty = not target.has_marker() and not target.list_table_folders()
         lineage = read_lineage(self._storage)

@@ -1,4 +1,8 @@
-"""Finds the files of the newest checkpoints and lists that are missing or damaged. All functions block."""
+"""Finds missing and damaged files of checkpoints, table lists, saved rows and snapshots, by downloading and verifying them.
+
+`fluvial storage verify`, backups and restores use it. A "component" is the state of one table or view in a checkpoint. All
+functions block.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -20,7 +24,7 @@ from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder, list_r
 
 @dataclass(frozen=True, slots=True)
 class LostFile:
-    """``owner`` is the view that needs it, or ``table:NAME``."""
+    """A missing or damaged file. ``owner`` is what needs it: a view, ``table:NAME`` or a snapshot."""
 
     owner: str
     problem: str
@@ -56,7 +60,7 @@ class FileChecker:
         """Return what is wrong with a file.
 
         Raises:
-            StorageUnavailableError: that is unknown.
+            StorageUnavailableError: the storage does not answer.
         """
         if file.name not in self.problems:
             try:
@@ -93,7 +97,7 @@ class FileChecker:
                     yield from (LostFile(TABLE_PREFIX + table.name, problem) for problem in problems if problem)
 
     def find_lost_rows(self, storage: FileStorage) -> Iterator[LostFile]:
-        """Check the saved rows of all views. Damaged optional ones are saved again."""
+        """Check the saved rows of the views that need them. Those that only speed up scans are simply saved again."""
         for view in list_required_views(storage):
             folder = ViewFolder(storage, view)
             files = SavedView(folder.saved, storage).files if folder.saved else []

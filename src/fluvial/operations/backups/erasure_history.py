@@ -1,5 +1,8 @@
 """Decides whether restored rows can be cleared of the ids that `fluvial erase --keep-snapshots` has erased since.
 
+Such an erasure leaves a record with its marks. These records form a "chain" of "links", each with an erasure number and with
+"scopes" that say which tables and columns it has covered. Kafka is "set back" if it has returned to an older state.
+
 The recorded marks clear the rows themselves. The records between these rows and an erasure need no mark, because a rebuilt
 table skips those on the list of erased records.
 """
@@ -18,12 +21,14 @@ from fluvial.stream_apps.views.tables.history import TableHistory
 
 @dataclass(frozen=True, slots=True)
 class ErasureHistory:
-    """Pure. Its methods take partitions of one table, and the erasure number that these have had.
+    """What is known about past erasures. It does no I/O.
+
+    Its methods take partitions of one table, and the erasure number that these have had.
 
     Attributes:
         origin_logs: the own topic of each declared table, by its name.
-        has_last_erasure_in_kafka: whether Kafka has been neither lost nor set back since.
-        numbers_in_kafka: those of the links that Kafka has. Only an erasure writes them there, so these show that Kafka
+        has_last_erasure_in_kafka: whether Kafka has been neither lost nor set back since the last erasure.
+        numbers_in_kafka: the numbers of the links that Kafka has. Only an erasure writes them there, so these show that Kafka
             was not set back to before it.
     """
 
@@ -69,7 +74,7 @@ class ErasureHistory:
             yield f"Kafka was set back, and may have records of the ids in table {name} without knowing the erasure"
 
     def _may_meet_unlisted_records(self, partition: ListedTable, number: int) -> bool:
-        """A topic that was lost altogether has no such records."""
+        """Return whether the topic may have erased records that Kafka no longer lists as erased. A lost topic has none."""
         topic_ids = {partition.topic_id, TableHistory.from_json(partition.component["history"]).origin_id} - {""}
         if self.origin_logs.get(partition.name, Log()).topic_id not in topic_ids:
             return False

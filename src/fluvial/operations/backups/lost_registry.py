@@ -1,8 +1,9 @@
 """Gives a new registry the schemas of a lost one, under their old ids.
 
-The schemas are imported with their ids. A registry that cannot do that numbers new schemas in turn, so it also gets
-placeholders for the ids between them. So do the ids of schemas that were never recorded, in any registry. A record with the id
-of a placeholder becomes a dead letter, and is not misread.
+`fluvial storage restore` needs this, because each record in Kafka names its schema by id. The schemas come from the copies that
+commands have recorded. They are imported with their ids. A registry that cannot do that numbers new schemas in turn, so it also
+gets placeholders for the ids between them. So do the ids of schemas that were never recorded, in any registry. A record with the
+id of a placeholder becomes a dead letter, and is not misread.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ from fluvial.stream_apps.log.bounds import read_logs
 from fluvial.stream_apps.log.sources import TopicSource
 
 RESERVED_SUBJECT = "fluvial.reserved-ids"
-# The compatibility of that subject until a restore has ended.
+# The compatibility level of the reserved subject, which has the placeholders, until a restore has ended.
 UNCHECKED = "NONE"
 # Without an import, each id up to the greatest takes a request.
 MAX_SCHEMA_ID = 10_000
@@ -44,7 +45,7 @@ class LostRegistry:
     """Compares the registry with the recorded schemas. Blocking; methods raise `FluvialError`.
 
     Attributes:
-        topics: those whose schemas it gets back. Empty if it is intact.
+        topics: the recorded schemas of each topic that the registry gets back. Empty if the registry is intact.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -119,7 +120,11 @@ class LostRegistry:
         return first_subjects
 
     def _import_ids(self, registry: Registry, first_subjects: Mapping[int, str]) -> None:
-        """Apicurio pretends to import. So this keeps to the order of `_register_in_turn` until the registry has skipped an id."""
+        """Import the missing schemas with their ids.
+
+        Apicurio accepts an import, but assigns the next id anyway. So this keeps to the order of `_register_in_turn` until the
+        registry has proven that it can skip an id.
+        """
         versions = {
             subject: itertools.count(next(registry.read_versions(subject), (0, None))[0] + 1)
             for subject in {self._reserved_subject, *first_subjects.values()}
@@ -158,7 +163,7 @@ class LostRegistry:
             registry.set_compatibility(subject)
 
     def _is_interrupted(self, recorded: Mapping[str, TopicSchemas]) -> bool:
-        """Topics share schemas, so a subject may be missing although all ids are back."""
+        """Return whether a restore is unfinished. Topics share schemas, so a subject may be missing although all ids are back."""
         with open_registry(self._settings.registry) as registry:
             has_subjects = [registry.has_subject(f"{topic}-value") for topic in recorded]
             is_unfinished = bool(recorded) and registry.compatibility(self._reserved_subject) == UNCHECKED

@@ -1,6 +1,8 @@
-"""Gives a statement or an import its way back: a snapshot before it, and an id by which an undo leaves its records out.
+"""Makes a SQL statement or an import undoable, with a snapshot before it and an id in its records.
 
-It needs no lease. If it fails, the caller decides whether the write may go on. All functions block.
+An undo returns to the snapshot, and reads the later records without those that have this id.
+
+This module needs no lease. If it fails, the caller decides whether the write may go on. All functions block.
 """
 
 from contextlib import suppress
@@ -41,7 +43,10 @@ class Protection:
 
 
 def protect_write(settings: Settings, table: str, kind: WriteKind, marked_statement: str = "") -> Protection:
-    """Record a write that is about to begin. A ``DELETE`` of events has the id of its marks, and gets a new snapshot."""
+    """Record a write that is about to begin. Return how it can be undone.
+
+    ``marked_statement`` is the id in the marks of a ``DELETE`` of events. Such a write always gets a new snapshot.
+    """
     try:
         if keeper := open_keeper(settings):
             summary = None if marked_statement else _find_shared_snapshot(settings, keeper, table)

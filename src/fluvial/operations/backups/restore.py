@@ -1,4 +1,8 @@
-"""Finds out what a deployment has lost, and where the newest copy of it is. It changes no more than it must.
+"""Finds out what a deployment has lost, and where the newest copy of it is. `fluvial storage restore` uses it.
+
+A `Survey` collects "candidates" for each partition of a table: its present checkpoint, the table lists in the storage and in the
+backup, and the snapshots. It chooses the best intact ones that bring back no erased id, and repairs no more than it must. A
+server or storage is "set back" or "outdated" if it has returned to an older state.
 
 Files never change, so a lost one is simply copied back if a backup has it. Otherwise its table becomes a `RestoredTable`, which
 `fluvial apply` rebuilds like an edited one: the present rows stay until the seeds with the restored ones are recorded.
@@ -72,7 +76,8 @@ _PRESENT = "its present state"
 class _Candidate:
     """A state of a partition. It ``is_foreign`` if another deployment has stored it, such as one whose Kafka is lost.
 
-    Of these deployments, a successor has a greater ``since_ms``; see `LineageEntry`. For ``revived_ms``, see `RestoredTable`.
+    ``origin`` tells the user where it is. A deployment that was restored from another has a greater ``since_ms``. ``revived_ms``
+    has the times of the writes in this state that were undone later.
     """
 
     table: ListedTable
@@ -135,7 +140,7 @@ class Survey:
 
     @property
     def has_lost_checkpoints(self) -> bool:
-        """Whether their topic is missing, or a table is only left in its lists."""
+        """Whether the checkpoint topic is missing, or a table is only left in its lists."""
         return self._store is None or any(checkpoint.source == "list" for checkpoint in self._checkpoints)
 
     @cached_property
@@ -146,7 +151,7 @@ class Survey:
 
     @property
     def has_last_erasure_in_kafka(self) -> bool:
-        """Whether Kafka has been neither lost nor set back since."""
+        """Whether Kafka has been neither lost nor set back since the last erasure."""
         return self._kafka_erasure == self.erasure_number
 
     @cached_property
@@ -196,7 +201,7 @@ class Survey:
         return backup is not None and self._folder_erasures.get(backup, self.erasure_number) < self.erasure_number
 
     def list_set_back_topics(self) -> list[str]:
-        """Return the topics that `find_set_back_topics` reports for this deployment."""
+        """Return the topics of the tables whose newest rows only the storage has, because Kafka was set back."""
         return find_set_back_topics(self._settings, self.storage, self.deployment)
 
     def list_unrestored_drops(self) -> list[str]:
@@ -323,7 +328,10 @@ class Survey:
         return [view.name for view in self._catalog.views if retry_if_replaced(partial(restore, view.name))]
 
     def _list_saved_copies(self, view: str, tables: Mapping[str, RestoredTable]) -> list[SavedView]:
-        """Return the best first. Those of this deployment may be of workers that have started before its restore."""
+        """Return the copies of a view's saved rows, the best first.
+
+        Those of this deployment may be of workers that have started before its restore.
+        """
         erasure_numbers = {
             snapshot.saved_views[view]: snapshot.summary.erasure_number
             for _, snapshot in self.snapshots
@@ -400,7 +408,7 @@ class Survey:
 
     @cached_property
     def snapshots(self) -> list[tuple[FileStorage, Snapshot]]:
-        """The readable ones of the storage, the backup, and the folder that it was copied from."""
+        """The readable snapshots in the storage, the backup, and the folder that it was copied from."""
         snapshots = []
         for storage in self._folders:
             folder = SnapshotFolder(storage)
@@ -468,14 +476,17 @@ class Survey:
         )
 
     def _note_revived_writes(self, listed: _Candidate) -> _Candidate:
-        """The lists of a backup are those of its newest snapshot."""
+        """Add the undone writes to a candidate from a backup's lists, which are those of its newest snapshot."""
         snapshots = [snapshot for storage, snapshot in self.snapshots if storage is self._backup]
         if not snapshots or listed.origin != str(self._backup):
             return listed
         return replace(listed, revived_ms=self.writes.list_revived_ms(snapshots[-1], listed.table.name))
 
     def _find_present_erasure(self, table: ListedTable) -> int:
-        """A checkpoint has had the erasures of the lists, unless these are further, and are chosen instead."""
+        """Return the erasure number of a present partition.
+
+        A checkpoint has had the erasures of the lists, unless these are further, and are chosen instead.
+        """
         of_lists = self._folder_erasures.get(self.storage, 0)
         has_checkpoint = TablePartitionId(table.name, table.partition) in self._checkpointed
         return max(self._kafka_erasure, of_lists) if has_checkpoint else of_lists
@@ -547,7 +558,10 @@ class Survey:
         return any(storage.list_sizes(storage.table_folder(table.name, number)) for storage in folders)
 
     def _rank(self, candidate: _Candidate) -> tuple[int, ...]:
-        """A worker that was started without the storage is further, but lacks more records."""
+        """Return a greater value for a better state. Fewer missing records count more than a later offset.
+
+        A worker that was started without the storage has a later offset, but lacks more records.
+        """
         table = candidate.table
         generation, next_offset = table.progress
         topic_log = self._find_log(table)
@@ -573,7 +587,7 @@ class Survey:
         return self.has_files(list_stored_files(component))
 
     def has_files(self, files: Iterable[StoredFile]) -> bool:
-        """Return whether all of them are intact after the `replacements`."""
+        """Return whether all these files are intact after the `replacements`."""
         return all(file.name in self.replacements or not self._is_lost(file) for file in files)
 
     def _is_lost(self, file: StoredFile) -> bool:

@@ -51,7 +51,7 @@ def use_declarations_of(
 ) -> Iterator[Catalog]:
     """Yield declarations that include those of a snapshot. If the present files lack any, replace these, unless ``ask`` raises.
 
-    They return if the block fails before it has begun a rebuild, as when its plan is declined or refused.
+    The user's files are put back if the block fails before it has begun a rebuild, as when its plan is declined or refused.
 
     Raises:
         StorageError: the files cannot be replaced. Those of the snapshot are in a new folder then.
@@ -173,7 +173,7 @@ def _name_copy(path: Path) -> Path:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Write in place, which keeps its owner and mode, and also works through a link or a mount of this one file."""
+    """Write a file in place, which keeps its owner and mode, and also works through a link or a mount of this one file."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content)
     forget_python_file(path)

@@ -1,6 +1,7 @@
 """Compares the stored state of each table with the log and with what workers have processed.
 
-Neither lists nor checkpoints show by themselves that they are stale: while the storage is full, workers go on without both.
+A backup uses it to wait for current checkpoints, and to report the partitions that it could only copy in an old state. Neither
+table lists nor checkpoints show by themselves that they are stale: while the storage is full, workers go on without both.
 """
 
 import logging
@@ -33,7 +34,7 @@ log = logging.getLogger(__name__)
 # How long running workers get for a checkpoint, beyond their interval. A sorted backlog postpones it by up to three minutes.
 CHECKPOINT_WAIT_SECONDS = 300.0
 POLL_SECONDS = 0.5
-# So often, a wait says what it waits for, and asks whether the workers can write checkpoints.
+# At this interval, a wait says what it waits for, and asks whether the workers can write checkpoints.
 REPORT_SECONDS = 10.0
 # Under traffic, some records are always unprocessed. Older ones mean that the workers are down or far behind.
 MAX_UNPROCESSED_SECONDS = 3_600.0
@@ -51,7 +52,7 @@ class TableProgress:
     """How far the tables were when it was created. Blocking; all methods raise `FluvialError`.
 
     Attributes:
-        positions: those of the workers, for all partitions of the tables that are declared or stored.
+        positions: the committed offsets of the workers, for all partitions of the tables that are declared or stored.
     """
 
     def __init__(self, settings: Settings, store: CheckpointStore, storage: FileStorage) -> None:

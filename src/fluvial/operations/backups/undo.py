@@ -1,4 +1,8 @@
-"""Compares a snapshot with the declarations and the present tables, to return to it."""
+"""Chooses the tables and the saved rows that return to a snapshot, for `fluvial storage restore --snapshot`.
+
+A table returns if it was edited or rebuilt since, has lost rows, or has a "write" (a SQL statement or an import) that the undo
+takes back. `list_other_declarations` checks whether the declarations still fit the snapshot.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -61,9 +65,9 @@ def _has_columns(schema: Mapping[str, Any], snapshot_schema: Mapping[str, Any]) 
 
 
 class Undo:
-    """Chooses the tables that return to a snapshot. The others have all that it has, so they and their views go on.
+    """Chooses the tables that return to a snapshot. The other tables have lost nothing since, so they and their views go on.
 
-    ``schemas`` are the latest registered ones, by table.
+    ``schemas`` are the latest registered schemas, by table.
     """
 
     def __init__(
@@ -163,5 +167,5 @@ class Undo:
 
 
 def is_shorter(retention_ms: int, other_ms: int) -> bool:
-    """Compare two retentions, of which 0 is unlimited."""
+    """Return whether the first retention is shorter than the second. A retention of 0 is unlimited."""
     return bool(retention_ms) and (not other_ms or retention_ms < other_ms)

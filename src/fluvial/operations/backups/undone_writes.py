@@ -1,6 +1,7 @@
 """Decides which statements and imports an undo takes back, and which undone ones a snapshot would bring back.
 
-A write is taken back by reading the log after a snapshot without it. So a snapshot between a write and its undo still has it.
+A "write" is one such statement or import. It is taken back by reading the log after a snapshot without it. So a snapshot between
+a write and its undo still has it, and restoring that snapshot would "revive" it.
 """
 
 from dataclasses import replace
@@ -61,7 +62,7 @@ class WriteHistory:
         return sorted(time_ms for time_ms in times if time_ms < snapshot.summary.taken_ms)
 
     def revives_any(self, snapshot: Snapshot) -> bool:
-        """Return whether any of its tables has such writes."""
+        """Return whether a snapshot has any write that was undone later."""
         return any(self.list_revived_ms(snapshot, table) for table in snapshot.summary.tables)
 
     def _list_undone_since(self, snapshot: Snapshot, table: str) -> dict[str, int]:

@@ -82,7 +82,7 @@ def advise_after_failed_start(log: Path, environ: Mapping[str, str] = os.environ
 
 
 class ClassArchive:
-    """The archive for a command line ``java … -cp JARS …`` (or ``-jar JAR``); ``kind`` is the prefix of its files.
+    """The archive of Java classes for a command line ``java … -cp JARS …`` (or ``-jar JAR``); ``kind`` is the prefix of its files.
 
     Other command lines are unchanged.
     """

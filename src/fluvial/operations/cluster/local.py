@@ -1,4 +1,9 @@
-"""A local cluster: real servers as child processes, with all of their files in one directory."""
+"""A local cluster: real servers as child processes, with all of their files in one directory.
+
+`fluvial up`, `fluvial down` and the tests use `LocalCluster`, which chooses ports and keeps the state in ``cluster.json``.
+`assemble` describes the Kafka brokers, Cassandra nodes and the registry, and a `Starter` launches them and waits until they are
+ready.
+"""
 
 import fcntl
 import os
@@ -58,7 +63,7 @@ SETTLE_SECONDS = 60.0
 JOINS = 4
 JOIN_FAILURES = ("Unable to contact any seeds", "RuntimeException: Unable to gossip with any peers")
 PORT_ATTEMPTS = 3
-# How Java, Cassandra and the registry say so.
+# How Java, Cassandra and the registry report that a port is taken.
 PORT_FAILURE = re.compile(
     r"(?i)already in use|in use by another process|port(\(s\))? already bound|failed to bind port"
 )
@@ -215,8 +220,8 @@ class Starter:
 class LocalCluster:
     """The cluster whose data, logs and ``cluster.json`` are in ``directory``.
 
-    Servers are named ``kafka-1``…, ``cassandra-1``…, ``registry``. They outlive this object and this process. Without
-    ``spec``, it is the one in the directory, or one server of each kind.
+    Servers are named ``kafka-1``…, ``cassandra-1``…, ``registry``. They outlive this object and this process. Without a ``spec``,
+    the cluster has the servers that the directory records, or else one of each kind.
     """
 
     def __init__(self, directory: Path, spec: ClusterSpec | None = None) -> None:
@@ -337,7 +342,7 @@ class LocalCluster:
     def _start(
         self, names: Sequence[str], report: ReportProgress, settle: Callable[[Starter, Mapping[str, Server]], None]
     ) -> None:
-        """A port can be taken between its choice and the start of its server. The next attempt chooses another."""
+        """Start some servers, and try again if another program takes a port between its choice and the start of its server."""
         with self._exclusive():
             is_new = read_state(self.state_file) is None
             avoided_ports: set[int] = set()

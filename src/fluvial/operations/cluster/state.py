@@ -255,6 +255,8 @@ def settings_of(spec: ClusterSpec, ports: Mapping[str, Ports]) -> dict[str, dict
 
 @dataclass(frozen=True)
 class _Planner:
+    """Chooses the ports for `plan_ports`. A port is "fixed" if other servers have stored it, so that it cannot change."""
+
     spec: ClusterSpec
     before: Mapping[str, Ports]
     running: set[str]

@@ -1,4 +1,9 @@
-"""Finds the alerts that would begin or end, by the rules with which `ViewAlerts` takes over the deployed view's alerts."""
+"""Finds the alerts that an edit would begin or end, for `fluvial compare`.
+
+The rows of an alert view after the edit are the "wanted" alerts. They are matched with the active ones by key and time, with the
+rules by which workers take over the alerts of a rebuilt view. A new alert is suppressed instead of fired if it is old, and its
+key has a newer one. Keys whose rows workers have changed during the comparison ("unsettled" ones) are left out.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -36,7 +41,7 @@ SELECT 'resolve', key, window_start WHERE state <> {suppressed}
 
 
 class AlertComparison:
-    """Reads the rows of a `RowComparison` in its connection."""
+    """Compares alerts in the DuckDB connection in which ``rows`` has both versions of the view. ``frozen`` rows are skipped."""
 
     def __init__(self, connection: Any, rows: RowComparison, view: PlannedView, frozen: FrozenRows | None) -> None:
         self._connection = connection

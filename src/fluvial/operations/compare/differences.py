@@ -1,5 +1,8 @@
 """Compares two versions of a view's rows in DuckDB. No server is contacted, and only the examples reach Python.
 
+`fluvial compare` adds the deployed rows as the side "before", and the rows after the edit as "after". Rows that workers change
+meanwhile are "unsettled", and are not compared. A row's "identity" is the columns that say which deployed row it replaces.
+
 Rows are matched in two rounds: first by their values in all common columns, and then the remaining ones by their identity.
 """
 
@@ -36,7 +39,7 @@ class RowComparison:
 
     def __init__(self, connection: Any, view: PlannedView, edit: ViewEdit | None) -> None:
         self._connection = connection
-        # Each by its name in the tables of the sides.
+        # The columns of both versions, by their names in the DuckDB tables of the sides.
         self._columns = {f"c{number}": column for number, column in enumerate(_list_columns(view, edit))}
         self._common = [name for name, column in self._columns.items() if column.type and column.former_type]
         self._identity = None if edit is None else _choose_identity(view, edit)
@@ -128,7 +131,7 @@ class RowComparison:
         self._run("INSERT INTO pairs FROM equal_pairs WHERE before_id IS NOT NULL AND after_id IS NOT NULL")
 
     def _write_hash(self, names: Sequence[str]) -> str:
-        """Sums of doubles depend on the order of their terms, so their last digits must not keep rows apart."""
+        """Return SQL for a hash of some columns. It ignores the last digits of sums of doubles, which depend on their order."""
         values = (
             _write_comparable(self._columns[name], name, "FLOAT" if name in self._rounded else "DOUBLE")
             for name in names
@@ -180,7 +183,7 @@ class RowComparison:
         )
 
     def _choose_examples(self, limit: int) -> tuple[RowExample, ...]:
-        """Return about as many of each kind."""
+        """Return up to ``limit`` rows, with about equal numbers of changed, added and removed ones."""
         kinds = list(_CONDITIONS)
         rounds = zip_longest(*(self._list_examples(kind, limit) for kind in kinds))
         chosen = list(filter(None, chain.from_iterable(rounds)))[:limit]

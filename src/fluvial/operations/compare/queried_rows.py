@@ -1,4 +1,7 @@
-"""Computes edited views with one query each. That is much faster than their plans, but needs all events of their tables."""
+"""Computes the rows of edited views for `fluvial compare`, by letting DuckDB run their queries over the stored tables.
+
+That is much faster than running their plans, but needs all events of the tables, so none may have expired.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

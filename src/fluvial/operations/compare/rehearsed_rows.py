@@ -1,6 +1,7 @@
 """Computes edited views as `fluvial apply` and the workers would: from the same seeds, but in this process.
 
-Only that shows what edited tables, the totals of expired events, and rows that fail mean for the result.
+`fluvial compare` does this if plain queries do not suffice. Only this way shows what edited tables, the totals of expired events,
+and rows that fail mean for the result.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -74,7 +75,7 @@ class RehearsedRows:
         self._catalog = catalog
         self._plan = plan
         self._report = report
-        # All of them, because views may share their seeds.
+        # All new and rebuilt views, because views may share their seeds.
         names = {change.name for change in plan.changes if change.action in ("add", "rebuild")}
         self._views = [view for view in catalog.views if view.name in names]
         self._plans = select_plans(catalog, self._views)

@@ -1,5 +1,8 @@
 """Predicts what `fluvial apply` would do to the rows of a view and its readers. It changes nothing, and takes no lease.
 
+This is the work of `fluvial compare`. It reads the published rows, computes the rows after the edit, and compares rows and
+alerts. The new rows come from plain queries if possible, and otherwise from a "rehearsal" that runs the plans in this process.
+
 Events may keep arriving. The published rows are read up to a moment just before the tables. The rows that workers publish from
 then until they have processed those tables could differ because of these events, so they are not compared.
 """
@@ -201,10 +204,12 @@ class _EditComparison:
         return _NewRows(rehearsed.read_values, rehearsed.deployment)
 
     def _catch_up(self) -> None:
+        """Read the result topics up to now. Call it just before the tables are read."""
         for published in self._published.values():
             published.catch_up()
 
     def _note_changes(self) -> None:
+        """Wait for the workers, and note the rows that they have published since `_catch_up`, and the active alerts."""
         if not (deployed := [edit.view for edit in self._edits.values()]):
             return
         self.have_workers_caught_up = DeployedProgress(self._settings, self._catalog, deployed).wait()

@@ -1,6 +1,7 @@
 """Waits until the deployed versions of some views have published all that follows from the present records.
 
-A `FreshnessTracker` follows the topics of a declaration. An edit may have changed these, so the commits say where a view runs.
+`fluvial compare` needs this. It cannot take a view's topics from its declaration, because the edit may have changed them. So it
+reads the metadata of the workers' commits, which says where each view runs, and how far it has got.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -22,7 +23,7 @@ POLL_SECONDS = 0.2
 
 
 class DeployedProgress:
-    """Blocking; methods raise a `FluvialError` if Kafka does not answer."""
+    """Follows the deployed versions of some views. Blocking; methods raise a `FluvialError` if Kafka does not answer."""
 
     def __init__(self, settings: Settings, catalog: Catalog, views: Sequence[PlannedView]) -> None:
         self._settings = settings
@@ -36,7 +37,7 @@ class DeployedProgress:
         self._positions: dict[tuple[str, str, int], tuple[GroupPosition, ViewPosition]] = {}
 
     def wait(self) -> bool:
-        """Return whether they have got so far. It only waits for workers that run."""
+        """Return whether the views have published all that follows from the present records. It only waits if workers run."""
         settings = self._settings
         is_running = KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
         deadline = settings.clients.clock() + (PATIENCE_SECONDS if is_running else 0.0)

@@ -1,4 +1,4 @@
-"""Examine the nodes, the keyspace and its tables."""
+"""The checks of `fluvial doctor` for Cassandra: its nodes and clock, the keyspace, consistency levels, and the tables."""
 
 from collections.abc import Iterator
 from dataclasses import replace

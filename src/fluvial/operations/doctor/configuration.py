@@ -1,4 +1,4 @@
-"""Find contradictory or risky settings."""
+"""The checks of `fluvial doctor` that find contradictory or risky settings."""
 
 from collections.abc import Iterator
 from urllib.parse import urlsplit

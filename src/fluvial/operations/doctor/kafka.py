@@ -1,4 +1,4 @@
-"""Examine the brokers, topics, permissions and consumer groups, and the schema registry."""
+"""The checks of `fluvial doctor` for Kafka (brokers, topics, permissions, consumer groups, tasks) and the schema registry."""
 
 from collections.abc import Iterator, Mapping
 from email.utils import parsedate_to_datetime
@@ -75,7 +75,7 @@ def check_permissions(settings: Settings, catalog: Catalog, admin: KafkaAdmin) -
 
 
 def count_workers(settings: Settings, admin: KafkaAdmin) -> int:
-    """Return the members of their group, or 0 if Kafka does not tell. Blocking."""
+    """Return the number of members in the workers' consumer group, or 0 if Kafka does not tell. Blocking."""
     try:
         return len(admin.describe_group(settings.worker.group).members)
     except KafkaRequestError:  # `check_groups` reports it

@@ -1,4 +1,4 @@
-"""Examine the packages, the disk and the key files of this machine."""
+"""The checks of `fluvial doctor` for this machine: package versions, free disk space, and API keys that expire soon."""
 
 import re
 import shutil

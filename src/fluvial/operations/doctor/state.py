@@ -1,4 +1,4 @@
-"""Examine what the workers have stored: checkpoints, rows, files and backups."""
+"""The checks of `fluvial doctor` for what the workers have stored: checkpoints, rows, files and backups."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,8 @@
-"""Counts what a new copy of an external topic alters, because it gives old records the present defaults."""
+"""Counts the stored rows that may change when an external topic is copied again after an edit of column defaults.
+
+A new copy converts the old records again, so a record that lacks a field gets the present default instead of the earlier one.
+`fluvial plan` shows the count as a loss.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -27,7 +31,7 @@ class ReplacedDefaults:
     values: Sequence[pa.ChunkedArray]
 
     def count_matches(self, rows: pa.Table) -> int:
-        """Return how many stored rows have one of them."""
+        """Return how many stored rows have one of these defaults in the column."""
         name = self.stored_name
         if name not in rows.schema.names:
             return 0

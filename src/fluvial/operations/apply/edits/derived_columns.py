@@ -1,6 +1,10 @@
-"""Finds the new columns of a view that follow from its other ones, so that its frozen rows can get them too.
+"""Finds the new columns of a view that can be computed from its other columns.
+
+Frozen rows cannot be computed again from their expired events, but `fluvial apply` can give them such a column. For example:
 
 SELECT sum(x) AS total, count(x) AS n, avg(x) AS mean        mean is total / n
+
+A `Tree` is a part of a query as DuckDB parses it, in the form of JSON.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -31,7 +35,10 @@ _OF_OTHER_ROWS = ("WINDOW", "SUBQUERY", "STAR", "POSITIONAL_REFERENCE")
 
 
 def derive_columns(view: PlannedView, added_names: Collection[str]) -> dict[str, str]:
-    """Return an expression over the other columns for as many of the added ones as possible. It cannot fail."""
+    """Return an expression over the other columns for each added column that has one.
+
+    An expression gives null instead of an error.
+    """
     query = parse_view(view.declared)
     items = query.get("select_list", ())
     if not added_names or len(items) != len(view.columns) or any(item["class"] == "STAR" for item in items):
@@ -50,7 +57,7 @@ def _print_call(call: Tree, function: str = "") -> str:
 
 
 class _Deriver:
-    """Writes expressions of a ``SELECT`` in terms of some of its items, which are by name."""
+    """Writes expressions of a ``SELECT`` in terms of the ``kept`` items of its select list, which are keyed by column name."""
 
     def __init__(self, view: PlannedView, query: Tree, kept: Mapping[str, Tree]) -> None:
         self._view = view
@@ -86,7 +93,7 @@ class _Deriver:
         return None
 
     def _is_alias(self, name: str | None) -> bool:
-        """A column of the input would take precedence."""
+        """Return whether a name refers to a kept column of the view. An input column of that name would take precedence."""
         inputs = {column.name.lower() for table in self._view.tables.values() for column in table.columns}
         inputs |= {column.name.lower() for part in self._view.parts[:-1] for column in part.columns}
         return name is not None and name in self._kept and name.lower() not in inputs and self._reads_one_table
@@ -98,6 +105,7 @@ class _Deriver:
         return self._query["from_table"].get("table_name", "").lower() in names and not has_own_queries
 
     def _derive_sum(self, item: Tree, sql_type: str) -> str | None:
+        """Return a sum as the product of a kept mean and a kept count, if the view has both."""
         if function_of(item) != "sum" or sql_type not in ("DOUBLE", "HUGEINT") or signature(item) in self._names:
             return None
         mean = self._find_column(_print_call(item, "avg"))

@@ -1,4 +1,4 @@
-"""Gives a plan the names that its columns had before an edit. It contacts no server.
+"""Tells `fluvial apply` whether an edit only renames columns, by giving a view's plan the previous names. It uses no server.
 
 Nodes number their columns, so only scans and results have names. If the plan with the old names has the deployed digest, the
 edit has changed nothing else, and the view can continue its state.
@@ -26,7 +26,10 @@ class Renames:
     of_views: OldNames
 
     def find_version(self, view: PlannedView, digests: Collection[str]) -> PlannedView | None:
-        """Return the plan of a view that had some digests before the renames; None if none had, or nothing concerns it."""
+        """Return the view's plan that matches all the ``digests`` once its renames are undone.
+
+        Return None if there is no such plan, or if no rename concerns the view.
+        """
         if not any(map(self.of_tables.get, view.tables)) and not any(self.of_views.get(one.name) for one in view.parts):
             return None
         return next((plan for plan in view.list_deployable_plans() if all(map(self.undo(plan).matches, digests))), None)

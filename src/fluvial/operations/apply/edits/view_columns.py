@@ -1,4 +1,8 @@
-"""Carries the frozen rows of a view over to renamed columns, new types and other time buckets. Only its table has them."""
+"""Converts the frozen rows of an edited view to renamed columns, new columns, new types and other time buckets.
+
+The events of these rows have expired, so a rebuild cannot compute them. `fluvial apply` reads them from the view's Cassandra
+table, and publishes them in the new layout. A layout describes the columns and the primary key of that table.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -26,7 +30,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
 from fluvial.stream_apps.views.storage.changes import with_columns
 
-# It appears in plans, which say what such a column loses.
+# Marks a dropped column whose name a renamed column takes. Users see it where a plan lists the lost values.
 _REPLACED_SUFFIX = " (the previous one)"
 
 
@@ -39,7 +43,7 @@ class ViewEdit:
 
     @classmethod
     def find(cls, view: PlannedView, stored: KeyspaceReader) -> Self | None:
-        """Return None if there is no table of a view, or if an interrupted `fluvial apply` has begun to drop its columns."""
+        """Return the edit of a view; None if it has no table, or an interrupted `fluvial apply` has begun to drop columns."""
         deployed = stored.layout_of(view.name)
         if deployed is None or not stored.has_columns(view.name, deployed.cql_types):
             return None
@@ -91,7 +95,7 @@ class ViewEdit:
 
     @property
     def converts_rows(self) -> bool:
-        """Whether frozen rows need other cells, and can have them. Of their primary key, only the time bucket may change."""
+        """Whether frozen rows need a conversion, and it is possible. Of their primary key, only the time bucket may change."""
         old = self.renamed
         new = self.view.layout
         has_same_columns = (old.key, old.time, old.order) == (new.key, new.time, new.order)
@@ -107,7 +111,7 @@ class ViewEdit:
         return (old.partition_key, old.clustering_order) == (new.partition_key, new.clustering_order)
 
     def adjust_change(self, table: TableChange) -> TableChange:
-        """Return the change of the table as frozen rows experience it. Converted ones even outlive its replacement."""
+        """Return the change of the Cassandra table as far as it affects frozen rows. Converted rows survive its replacement."""
         if not self.converts_rows:
             return table
         added = {name: self.view.layout.cql_types[name] for name in self.added_types}
@@ -125,7 +129,7 @@ class ViewEdit:
         return find_frozen(values, frozen) if has_time else None
 
     def cast_column(self, values: pa.Table, name: str) -> tuple[pa.ChunkedArray, Mask]:
-        """Return the values with their new type, and which of them that alters."""
+        """Return a column with its new type, and a mask of the values that the cast alters."""
         return cast_values(values[name], dict(self.renamed.columns)[name], dict(self.view.layout.columns)[name])
 
     def convert_values(self, cells: pa.Table) -> pa.Table:

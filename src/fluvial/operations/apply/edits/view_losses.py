@@ -1,4 +1,8 @@
-"""Counts the rows and values in a view's table that its new columns, types or retention remove or alter."""
+"""Counts the rows and values in a view's table that its new columns, types or retention remove or alter.
+
+`fluvial plan` shows these counts as losses. The table is the one in Cassandra. A `FrozenRows` selects, by a time column, the rows
+that a rebuild cannot compute because their events have expired.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Set
@@ -35,7 +39,7 @@ def describe_replacement(row_count: int) -> str:
 
 
 class RowRange(NamedTuple):
-    """The rows that are ``among`` some old rows, but come ``after`` even older ones. None means that there is no limit."""
+    """The rows that ``among`` selects, without the older rows that ``after`` selects. None means that there is no limit."""
 
     after: FrozenRows | None
     among: FrozenRows | None
@@ -70,16 +74,16 @@ class ViewLosses:
         self._now_ms = now_ms
 
     def describe_frozen_rows(self) -> str:
-        """Return how many rows the rebuild does not compute."""
+        """Return a text with the number of rows that the rebuild does not compute."""
         return self._describe_frozen(self._counts.frozen_rows)
 
     def describe_range(self, rows: RowRange) -> str:
-        """Return how many rows are in one of its ``ranges``."""
+        """Return a text with the number of rows in one of the ``ranges`` that the constructor got."""
         assert rows in self._ranges
         return count_of(self._counts.rows_between[rows], "row")
 
     def list_losses(self) -> Iterator[tuple[str, str]]:
-        """Yield each loss, and what it needs unless it is accepted. With an empty text, a confirmation suffices."""
+        """Yield each loss, and what the user must do before it is applied. If that is empty, a confirmation suffices."""
         yield from self._list_dropped_values()
         for name in self._edit.retyped_names if self._frozen and self._edit.converts_rows else ():
             if count := self._counts.altered_values[name]:

@@ -1,8 +1,8 @@
 """Repeats the erasures that have followed a snapshot in the views that continue it, before these publish any row.
 
-Their marks come from `kept_erasures`, or else from the own topics of the tables.
-Views remove what they still store of an id when a mark passes them.
-The frozen rows are only among the published ones, from which `fluvial erase` has deleted them too.
+Otherwise a restore or an undo would bring back erased ids. The erasure marks come from the records of `kept_erasures`, or else
+from the topics of the tables. When a mark passes a view, its nodes remove what they still store of the id. Frozen rows are no
+longer in any node, only among the published rows, so they are dropped from those, as `fluvial erase` has done.
 """
 
 import asyncio
@@ -35,7 +35,10 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 
 
 def find_origin_offsets(partitions: Sequence[ListedTable], log: Log) -> Sequence[int] | None:
-    """Return from where the own topic of a table has all that its partitions lack; None if it does not."""
+    """Return the offsets from which a table's own topic has the records that its stored ``partitions`` lack.
+
+    Return None if the topic was replaced, or if Kafka has deleted some of these records.
+    """
     histories = [TableHistory.from_json(one.component["history"]) for one in partitions]
     if any(history.origin_offsets for history in histories):
         topic_ids = {history.origin_id for history in histories}
@@ -64,7 +67,10 @@ def read_later_marks(
 
 
 class RepeatedErasures:
-    """Applies some marks, which are listed by table, to loaded views. Create it before these get later records. Blocking."""
+    """Applies erasure marks, which are listed by table, to loaded views. Blocking.
+
+    Create it before the views get later records. The ``settler`` runs the views, and ``rows`` has their published rows.
+    """
 
     def __init__(
         self,
@@ -86,7 +92,8 @@ class RepeatedErasures:
             for mark in self._list_marks(marks):
                 self._note_horizon(mark, name, operator.table.history.horizon_ms)
             operator.observe = self._observe
-        # No time tells these rows from those of later events, which have not come yet.
+        # Some views have no time column that separates their frozen rows from later ones. Their rows with the id are dropped now,
+        # before any later event arrives.
         for view, mark in self._pairs:
             if self._has_expired_events(view, mark) and self._find_frozen_rows(view, mark) is None:
                 rows.drop(view, partial(_find_erased, view, mark, None))
@@ -98,7 +105,7 @@ class RepeatedErasures:
             self._settler.append(stage.plan.topic, stage.partition, records, self._settler.newest_record_ms)
 
     def drop_frozen_rows(self) -> None:
-        """Drop the rows that were frozen at each erasure, once the views are settled."""
+        """Drop the rows that were frozen at each erasure, once the views have processed all input."""
         for view, mark in self._pairs:
             if self._has_expired_events(view, mark) and (frozen := self._find_frozen_rows(view, mark)):
                 self._rows.drop(view, partial(_find_erased, view, mark, frozen))

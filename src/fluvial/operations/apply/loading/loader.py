@@ -1,4 +1,8 @@
-"""Makes stages of stored states outside a worker, brings them to one moment, and divides them among any number of tasks."""
+"""Runs the stored state of tables and views inside a command, so that rebuilt views can continue that state.
+
+It restores a stage for each partition from a snapshot or from the workers' checkpoints. These are of different moments, so it
+replays the in-flight records up to a consistent cut. It can then divide the state among another number of tasks.
+"""
 
 import sys
 from collections import Counter, defaultdict
@@ -43,7 +47,7 @@ from fluvial.stream_apps.worker.encoding import TopicEncoders
 from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.stage_factory import StageFactory
 
-# No registry gets so far.
+# Schemas that only exist in memory get ids from here downwards. No registry assigns such high ids.
 _LAST_SCHEMA_ID = (1 << 31) - 1
 
 
@@ -61,7 +65,7 @@ class InFlightSchemas:
         return schema_id
 
     def by_id(self, schema_id: int | UUID) -> Any:
-        """See `SchemaSource`."""
+        """Return a schema of the in-flight records, or else ask the registry."""
         return self._schemas.get(str(schema_id)) or self.registry.by_id(schema_id)
 
 
@@ -81,12 +85,14 @@ class StateLoader:
 
     Attributes:
         title: what the progress of a command calls that state.
-        views: those that can continue, with the plans of that state.
+        views: the views that can continue, with the plans of that state.
         obstacles: why each of the others cannot. The text follows "because".
         deployed_tables: the declarations of that state, for the tables that have been edited since, by name.
         tables: after `load`, the partitions of their tables, by name.
         is_divided: whether `divide` has moved the stages, so that they are no longer those of the ``tables``.
-        later_erasures: the marks that its views have yet to get, by table.
+        later_erasures: the erasure marks that its views have yet to get, by table.
+    rows: collects the rows that the views compute.
+    settler: after `load`, holds and runs the stages.
     """
 
     settler: Settler
@@ -116,7 +122,7 @@ class StateLoader:
     def load(
         self, stored: StoredStates, in_flight: InFlightRecords, erased_offsets: Mapping[str, ErasedOffsets]
     ) -> None:
-        """Bring the views and their tables to the ends of the in-flight records; see `StageFactory.skipped_by_views`.
+        """Restore the views and their tables, and replay the in-flight records. Views skip the ``erased_offsets``.
 
         Raises:
             FluvialError: a view fails, or a file cannot be read.
@@ -136,7 +142,7 @@ class StateLoader:
             self._require_shared_table(replay.stage)
 
     def divide(self, division: Division, partition_counts: Mapping[str, int]) -> None:
-        """Move the loaded stages into the topics of a division, unless they are of these.
+        """Move the loaded stages into the topics of a division, unless they have these topics and partitions already.
 
         Raises:
             FluvialError: a view fails, or its state cannot move.
@@ -202,7 +208,7 @@ class StateLoader:
 
 
 class _TableReplay:
-    """Observes the table of a stage, until `finish`."""
+    """Notes the updates in which the table of a stage removes or replaces rows during a replay, until `finish`."""
 
     def __init__(self, stage: PartitionStage) -> None:
         self.stage = stage
@@ -241,7 +247,7 @@ def select_plans(catalog: Catalog, views: Iterable[PlannedView]) -> dict[str, To
 
 
 def _with_views(plan: TopicPlan, views: Mapping[str, PlannedView]) -> TopicPlan:
-    """The catalog may have other names for their columns."""
+    """Return a plan with the given views, whose columns may have other names than in the catalog."""
     steps = (replace(step, view=views[step.name]) if isinstance(step, ViewStep) else step for step in plan.steps)
     return replace(plan, steps=tuple(steps))
 

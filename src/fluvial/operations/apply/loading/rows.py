@@ -1,7 +1,11 @@
-"""All rows of the views that continue a stored state.
+"""Collects all rows of the views that continue a stored state, so that `fluvial apply` can publish them in a new generation.
 
-Nodes can list their rows until events expire. Otherwise, the rows are the published ones and all that the view has computed since
-its checkpoints. These overlap, but a replay repeats the versions of the workers, so the newest version of each row is right.
+As long as no events have expired, the nodes of a view can list its rows. Afterwards, the rows are the published ones plus all
+that the view has computed since its checkpoints. These overlap, but a replay repeats the versions of the workers, so the newest
+version of each row is right.
+
+An "entry" is the cells of a row with its version, in the format of saved rows. A view is "settled" once it has processed all
+input.
 """
 
 from collections import defaultdict
@@ -50,7 +54,7 @@ def choose_rows_topic(view: PlannedView) -> str:
 
 
 class ContinuedRows:
-    """Collects the output of a `Settler`. Blocking.
+    """Collects the published rows of views, and the output of the stages that a command runs. Blocking.
 
     The published rows of a view are either among the ``saved_views`` of a snapshot, or `read_published` reads them.
 
@@ -63,7 +67,7 @@ class ContinuedRows:
         self._settings = settings
         self._workspace = open_workspace(worker.view_cache_dir, worker.view_memory_mb, worker.view_disk_mb)
         self._saved_views = saved_views
-        # Their rows wait in the disk cache.
+        # By view: the published rows, and the changes computed since. Both wait in the disk cache.
         self._entries: dict[str, list[Segment]] = {}
         self._changes = defaultdict[str, list[tuple[ViewChanges, Segment]]](list)
         self.letters = defaultdict[str, list[DeadLetter]](list)
@@ -90,7 +94,7 @@ class ContinuedRows:
         replace(history, saved=saved, log=log).read_topic(partial(self._add, saved.layout.name))
 
     def _add(self, view_name: str, entries: pa.Table) -> None:
-        """Keep some published rows; see `saved.entries`."""
+        """Keep some published rows of a view in the disk cache."""
         if len(entries):
             self._entries[view_name].append(Segment(self._workspace, serialize_rows(entries)))
 

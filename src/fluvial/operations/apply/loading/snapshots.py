@@ -1,4 +1,9 @@
-"""Chooses the views whose state a restore, an undo or the `fluvial apply` after a gap takes from a snapshot."""
+"""Chooses the views whose state a restore, an undo or the `fluvial apply` after a gap takes from a snapshot.
+
+A view that continues its state in a snapshot keeps the results of expired events, which a rebuild could not compute. A view is
+given up if it has an obstacle, such as an edit, a damaged file, or a later erasure that cannot be repeated. A gap is a range of
+records that Kafka has deleted before they were read.
+"""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -34,8 +39,8 @@ class SnapshotViews:
     """The declared views, as one snapshot has them. Blocking.
 
     Attributes:
-        digests: those of their states, by name.
-        renames: those since the snapshot.
+        digests: the digest of the plan that has written each view's state, by name.
+        renames: the columns that were renamed since the snapshot.
         renamed_views: the views in which nothing else has changed, with the plans of their states, by name.
         loader: has the views that can continue, with the names that their columns have in the snapshot.
     """
@@ -73,7 +78,10 @@ class SnapshotViews:
         return {topic: len(self.snapshot.logs[topic].end_offsets) for topic in topics}
 
     def exclude_other_tables(self, tables: Mapping[str, Sequence[ListedTable]], deployment: DeploymentRecord) -> None:
-        """Give up the views of a table whose events may have got other ids since, which the expired ones cannot follow."""
+        """Give up the views of a table that has expired events and was rebuilt since the snapshot.
+
+        The rebuild may have given its events other ids, and the expired events cannot get these.
+        """
 
         def find_obstacles(view: PlannedView) -> Iterator[str]:
             if deployment.view_rebuild(view.name).snapshot == self.snapshot.summary.id:
@@ -104,7 +112,7 @@ class SnapshotViews:
         self.loader.exclude(find_obstacles)
 
     def require_erasures(self) -> None:
-        """Keep the views for which Kafka has the marks of all later erasures. Call it if there are any."""
+        """Keep the views for which Kafka has the marks of all later erasures. Call it if erasures have followed."""
         loader = self.loader
         number = self.snapshot.summary.erasure_number
         for name in sorted({name for view in loader.views.values() for name in view.tables}):
@@ -120,7 +128,7 @@ class SnapshotViews:
         )
 
     def repeat_erasures(self, marks: Mapping[str, Sequence[ErasureMark]]) -> None:
-        """Take the marks of all later erasures from their records instead, by table."""
+        """Take the marks of all later erasures from the caller, by table, instead of reading the tables' topics."""
         for name in self._catalog.tables.keys() & marks.keys():
             new_names = self._catalog.tables[name].new_names
             self.loader.later_erasures[name] = [mark.rename_column(new_names) for mark in marks[name]]
@@ -239,7 +247,7 @@ def load_own_snapshot(settings: Settings, catalog: Catalog, names: Collection[st
 
 
 def count_deployed_partitions(settings: Settings, catalog: Catalog) -> dict[str, int]:
-    """Return how many each topic has, or gets when it is created. Blocking."""
+    """Return how many partitions each topic has, or gets when it is created. Blocking."""
     specs = topic_specs(catalog, with_kept_partitions(settings, catalog).kafka, settings.worker.group)
     counts = {spec.name: spec.partitions for spec in specs}
     return counts | KafkaAdmin.connect(settings.kafka).find_partition_counts(counts)

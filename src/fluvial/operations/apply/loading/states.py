@@ -1,4 +1,8 @@
-"""The stored states of all partitions, and whether they suffice to continue a view."""
+"""Reads the checkpoints of all partitions, and says whether they suffice to continue a view without computing it again.
+
+The checkpoints are those of the workers or of a snapshot. Each has one "component" for each table and view of its partition: JSON
+values, and arrays with the data. A manifest is a checkpoint without its arrays.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -40,12 +44,12 @@ def read_states(settings: Settings, partition_counts: Mapping[str, int], seed: i
 
 @dataclass(frozen=True, slots=True)
 class StoredStates:
-    """The checkpoints of a deployment, each of its own moment. A text that a method returns follows "because".
+    """The checkpoints of a deployment, each of its own moment. In messages, an obstacle follows the word "because".
 
     Attributes:
         deployment: the record with which they were written.
-        states: a partition without one is empty. The methods need none of their arrays.
-        logs: their topics.
+        states: the checkpoint of each partition. A partition without one is empty. The methods need none of their arrays.
+        logs: the id and the offsets of each of their topics.
     """
 
     deployment: DeploymentRecord
@@ -54,13 +58,13 @@ class StoredStates:
 
     @classmethod
     def of_snapshot(cls, snapshot: Snapshot) -> Self:
-        """Return those of a snapshot."""
+        """Return the checkpoints of a snapshot."""
         states = {(one.topic, one.partition): one.state for one in snapshot.checkpoints if one.source == "checkpoint"}
         return cls(snapshot.deployment, states, snapshot.logs)
 
     @classmethod
     def of_manifests(cls, deployed: Deployed) -> Self:
-        """Return the present ones, without their arrays."""
+        """Return the present checkpoints, without their arrays."""
         states = {(place.topic, place.partition): one.values for place, one in deployed.manifests.items()}
         return cls(deployed.deployment, states, deployed.logs)
 
@@ -85,7 +89,7 @@ class StoredStates:
             yield from self.find_missing_states(TABLE_PREFIX + table, [topic])
 
     def find_missing_states(self, name: str, topics: Iterable[str]) -> Iterator[str]:
-        """Yield where a table or view has no state of the present log, and the whole log does not replace one."""
+        """Yield where a table or view has no checkpoint that fits its topic, and cannot read the topic from offset 0 instead."""
         rebuild = self.deployment.rebuilds.get(name)
         seeded_topics = {one.topic for one in rebuild.inputs if one.seed} if rebuild else set()
         for topic in topics:

@@ -1,4 +1,8 @@
-"""Shortens in-flight records whose ends were read one after another, until they are causally closed: a consistent cut."""
+"""Finds a consistent cut through the in-flight records, before a command replays them.
+
+The ends of the logs were read one after another. So a shuffled record may be included although the record at which it was sent is
+not. Each log is shortened until no such record remains; the records are then "causally closed".
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -22,7 +26,7 @@ class _Delivery(NamedTuple):
 
 
 def cut_in_flight(stages: Stages, batches: Sequence[RecordColumns]) -> list[RecordColumns]:
-    """Return the most in-flight records of some stages that are closed.
+    """Return the longest causally closed prefixes of the in-flight records of some stages.
 
     They include all that the logs had before the first end was read.
     """

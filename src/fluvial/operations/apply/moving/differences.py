@@ -1,4 +1,8 @@
-"""Finds what has changed between two versions of a store. It reads only the files in which they differ."""
+"""Finds what has changed between two versions of a store. It reads only the files in which they differ.
+
+A resize copies stores while workers run, and uses these differences to bring the copies up to date. A change is a row with a
+`SIGN`, which marks it as an addition or a removal. A `Page` refers to one segment of a store's run.
+"""
 
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import takewhile
@@ -22,14 +26,14 @@ from fluvial.stream_apps.views.storage.sections import list_pages
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.store import SEGMENT_BYTES, Store
 
-# Portions of rows, each after its partition.
+# Pairs of a partition and a portion of its rows.
 PlacedRows = Iterator[tuple[int, pa.Table]]
 
 
 def read_difference(before: Store, after: Store, ignored: Sequence[str] = ()) -> Iterator[pa.Table]:
     """Yield portions of removals, and then portions of additions, without the ``ignored`` columns.
 
-    An update can move a row to any other key.
+    All removals come first, because an update can move a row to any other key.
     """
     old_pages, later_pages = _drop_common_pages(list_pages(before.runs), list_pages(after.runs))
     additions = []
@@ -46,7 +50,7 @@ def read_difference(before: Store, after: Store, ignored: Sequence[str] = ()) ->
 
 
 def read_differences(before: Sequence[Store], after: Sequence[Store]) -> PlacedRows:
-    """Like `read_difference`, for each partition."""
+    """Yield the changes between two versions of the store of each partition."""
     for partition, versions in enumerate(zip(before, after, strict=True)):
         yield from ((partition, changes) for changes in read_difference(*versions))
 
@@ -70,7 +74,7 @@ def _drop_common_pages(old: list[Page], later: list[Page]) -> tuple[list[Page], 
 
 
 def _identify(page: Page) -> Hashable:
-    """Return what a page has in common with itself in another checkpoint."""
+    """Return a value by which the same page is recognised in another checkpoint."""
     segment = page.segment
     if segment.stored_file is not None:
         return segment.stored_file.name, segment.stored_file.checksum

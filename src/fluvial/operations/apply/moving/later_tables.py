@@ -1,7 +1,10 @@
-"""Brings settled views to a later state of their tables, without the records in between.
+"""Brings loaded views up to a later state of their tables, without reading the records in between.
 
-They get the rows in which the two states differ, as if these had been inserted, updated or deleted. That is exact, except for
-events that have both arrived and expired, or were deleted and would have expired: neither state shows these.
+A view that continues a snapshot needs this if it cannot replay those records. It must be settled, which means that it has
+processed all its input. The later state of a table's partition is the "target".
+
+The views get the rows in which the two states differ, as if these had been inserted, updated or deleted. That is exact, except
+for events that have both arrived and expired, or were deleted and would have expired: neither state shows these.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Set
@@ -28,7 +31,10 @@ _NO_ID = np.iinfo(np.int64).max
 
 
 def follow_tables(settler: Settler, targets: Mapping[tuple[str, int], StoredTable]) -> None:
-    """Settle views with the rows and horizons of other tables, by partition. No horizon may be earlier than theirs."""
+    """Let the views process all differences from the ``targets``, which are keyed by topic and partition.
+
+    No target may have an earlier horizon than the table that it follows.
+    """
     for place, target in targets.items():
         if target.history.horizon_ms > _find_table(settler.stages[place]).history.horizon_ms:
             settler.expire(*place, target.history.horizon_ms)

@@ -1,7 +1,11 @@
-"""Moves all tables and views into the tasks of another division. It knows nothing of servers, and publishes nothing.
+"""Moves all tables and views into the tasks of another division, for a resize or a restore. It uses no server.
 
 Like the live migration of a virtual machine, it copies in advance: the first pass copies the state of running workers into a
-draft, and each further pass applies what has changed since. Only the last one needs settled stages, and so pauses the views.
+draft, and each further pass applies what has changed since. Only the last pass needs settled stages, which have processed all
+their input, and so pauses the views.
+
+A "part" is the plan of a view, or of a view that it reads, with its runners in all partitions. A "place" is where nodes run: the
+name of a table, or the shuffle topic.
 """
 
 import logging
@@ -68,7 +72,7 @@ class _Operators:
 
 @dataclass
 class _Draft:
-    """The result of one pass. The keys of ``parts`` have all that a later pass must have in common with it."""
+    """The result of one pass. A later pass only continues one of the ``parts`` if it has the same key."""
 
     new: _Operators
     tables: dict[str, TableMove] = field(default_factory=dict)
@@ -83,7 +87,7 @@ class StateMover:
     """
 
     def __init__(self, new_factory: StageFactory, rebuildable_tables: Collection[str] = ()) -> None:
-        """A later pass may get another ``factory`` for the same topics.
+        """``new_factory`` makes the new stages. Between passes, ``factory`` may be replaced by another for the same topics.
 
         The ``rebuildable_tables`` also move with split keys. The caller must then rebuild them; see `list_split_tables`.
         """
@@ -112,7 +116,9 @@ class StateMover:
         return sorted(name for name, placement in self._placements.items() if placement.has_split_keys)
 
     def prepare(self, old_stages: Stages) -> Stages:
-        """Pre-copy stages of any moments. Storing the states of the result uploads its files, but it must not run.
+        """Copy stages in advance, which may be of different moments, and return the draft.
+
+        Storing the states of the draft uploads its files. Its stages must not process records.
 
         Raises:
             MoveError: the state cannot move.
@@ -120,7 +126,9 @@ class StateMover:
         return self._run_pass(self._open(old_stages), is_settled=False).new.stages
 
     def move(self, settled: Stages, origin_offsets: Mapping[str, Sequence[int]]) -> Stages:
-        """Return stages that continue at offset 0. ``origin_offsets`` says where the topic of each table continues.
+        """Run the last pass, and return new stages that continue at offset 0.
+
+        ``origin_offsets`` says where the topic of each table continues.
 
         Raises:
             MoveError: the state cannot move.
@@ -155,7 +163,7 @@ class StateMover:
                 self._draft = None
                 continue
             self._draft = draft
-            # The keys of expired events can rule out the one that the logical partitions have got.
+            # The keys of expired events can rule out the partitioner that the logical partitions have got.
             if partitioners == self._list_partitioners():
                 return draft
 
@@ -257,7 +265,7 @@ def _restart_view(old: _Operators, new: _Operators, name: str, parts: Mapping[st
 
 
 def _copy_counts(old: _Operators, new: _Operators, task_counts: Mapping[str, int]) -> None:
-    """Add the ledger of each previous partition to that of its heir."""
+    """Add the ledger of each previous partition to that of one new task, its heir."""
     topics = {
         topic: new.plans[name].topics[place] for name, view in old.plans.items() for place, topic in view.topics.items()
     }

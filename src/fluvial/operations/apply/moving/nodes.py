@@ -1,10 +1,13 @@
-"""Moves the nodes of one plan, each after its inputs.
+"""Moves the stored rows of one view's nodes into new tasks, for a resize or a restore. Each node follows its inputs.
 
 a gathered node                     its rows follow their keys. All tasks get a running total whose key has expired
 a clock filter, or a map            what it has stored for a row follows that row
-a partial node                      is computed again; see `partials`
-an exact merge of partial totals    too, which leaves its output as it was
+a partial node                      is computed again from the input of each new task; see `partials`
+an exact merge of partial totals    is computed again too, which leaves its output as it was
 any other reader of partial rows    is gathered, and exchanges the previous rows for the new ones in its first epoch
+
+A `Part` is the plan with its runners in all partitions, and a "host" is the view's runner in one partition. The move has several
+passes while workers run, each with a later "version" of the old part. The last version is "settled": it has processed all input.
 """
 
 from collections.abc import Hashable, Mapping, Sequence
@@ -55,7 +58,7 @@ from fluvial.stream_apps.views.storage.segments import serialize_rows
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
-# The arrays of runners whose rows begin with a scope.
+# The arrays in the state of a node's runner in which each row begins with a scope.
 _ARRAYS_BY_SCOPE = ("dirty", "failed", "oversized", "scope_keys", "listed_scopes")
 _OVERSIZED_IDS = "oversized_rows"
 
@@ -126,7 +129,10 @@ class PartMove:
         self._since = None
 
     def finish(self, old: Part, readers: Sequence[Part]) -> None:
-        """Move the rest of a settled part. ``readers`` are the last parts of the views that need it."""
+        """Finish the last pass: check merges, exchange partial rows, and move alerts.
+
+        ``readers`` are the last parts of the views that need it.
+        """
         view = self.new.view
         merges = list(filter(self._is_exact_merge, range(len(view.nodes))))
         for number in merges:
@@ -141,7 +147,7 @@ class PartMove:
         for place, targets in self.new.runners.items():
             sources = old.runners[place]
             for target in targets:
-                # With the least one, a later mark still retries every group that was too large.
+                # With the lowest memory limit, a later mark still retries every group that was too large.
                 target.dataflow.set_memory(min(source.dataflow.memory_mb for source in sources))
                 target.expiry.horizons.update(sources[0].expiry.horizons)
             targets[0].dataflow.untracked_oversized = sum(source.dataflow.untracked_oversized for source in sources)
@@ -227,7 +233,10 @@ class PartMove:
             )
 
     def _copy_kept_events(self, old: Part, number: int) -> None:
-        """An event follows its key, or else its row in the table. An expired one without a key can be in any task."""
+        """Copy stored events.
+
+        An event follows its key, or else its row in the table. An expired one without a key can be in any task.
+        """
         node = self.new.view.nodes[number]
         choose: ChooseTasks
         if key := node.traits.partitioning:
@@ -315,7 +324,7 @@ class PartMove:
             self._computed.discard(number)
 
     def _check_merge(self, old: Part, number: int) -> None:
-        """Its readers have the previous groups, so these must have followed from the stored rows too."""
+        """Raise a `MoveError` unless a merge that was computed again has as many groups as before, which its readers keep."""
         old_groups = 0
         for partition in range(len(old.list_hosts(number))):
             runner = old.fork_runner(number, partition)

@@ -1,4 +1,7 @@
-"""Says why a state cannot move to another division. Each reason names its remedy."""
+"""Says why the state of tables and views cannot move into other tasks, before a resize or a restore moves it.
+
+Each obstacle is a text for the user, which names its remedy.
+"""
 
 from collections.abc import Iterator
 
@@ -12,7 +15,7 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 
 
 def list_stage_obstacles(stage: PartitionStage) -> Iterator[str]:
-    """Yield the obstacles to moving the state of one partition, whose views have had the chance to join."""
+    """Yield the obstacles to moving the state of one partition, after its `join_views` has run."""
     rebuilds = stage.rebuilds.deployment.rebuilds
     for name, component in stage.codec.left_out.items():
         is_removed = name in rebuilds and rebuilds[name].status == "removed"
@@ -29,7 +32,7 @@ def list_stage_obstacles(stage: PartitionStage) -> Iterator[str]:
 
 
 def list_part_obstacles(part: Part) -> Iterator[str]:
-    """Yield the obstacles to moving the state of one plan."""
+    """Yield the obstacles to moving the nodes of one view's plan, in all partitions."""
     view = part.view
     if reason := explain_unsafe_ids(view):
         yield reason

@@ -1,9 +1,12 @@
-"""Computes the partial results of the new tasks. They cannot be divided: a count does not say whose rows it has counted.
+"""Computes the partial results of the new tasks in a resize. They cannot be divided: a count does not say which rows it has.
 
 A later removal arrives in the task that has its row then. So each task computes a partial node from the rows that it has got.
-What an old partition has computed from expired rows is left as a remainder. Nothing removes these, so any one task can take it.
+What an old partition has computed from expired rows is its "remainder". Nothing removes these rows, so any one task, the "heir",
+can take the remainder. In this example, six of nine counted rows have expired:
 
     partition 0:  count = 9, of the rows a a b       task 0:  remainder 6 + a a = 8       task 1:  b = 1
+
+A `Part` is the plan of a view with its runners in all partitions. Nodes are passed by their numbers.
 """
 
 import logging
@@ -63,7 +66,7 @@ def can_take_removals(node: Node) -> bool:
 
 
 def must_subtract(part: Part, number: int) -> bool:
-    """Return whether a node may have a remainder other than a frozen state. That is what is left when all rows are removed."""
+    """Return whether a node's remainder must be found by removing all remaining input, because no frozen state has it."""
     if not part.horizons or part.list_frozen(number) or expires_with_input(part, number):
         return False
     return has_expired_input(part, number)
@@ -101,7 +104,7 @@ class PartialMerge:
         self.failures: list[Failure] = []
 
     def add(self, remainder: NodeRunner, heir: NodeRunner, task: int) -> None:
-        """Give the runner in a task the results of another, of which no row will be removed."""
+        """Add a remainder to the results of the runner in a task."""
         if isinstance(self._node, Total):
             self._add_totals(remainder, heir, task)
         else:
@@ -167,7 +170,7 @@ class PartialMove:
         self._merge = PartialMerge(node, new.view)
 
     def compute(self) -> None:
-        """Compute the node and its frozen states from the beginning. If it `must_subtract`, the old part must be settled."""
+        """Compute the node and its frozen states from the beginning. If it `must_subtract`, the old part must be idle."""
         if frozen := self._old.list_frozen(self._number):
             heirs = [state.runner for state in self._new.list_frozen(self._number)]
             self._inherit([state.runner for state in frozen], heirs)
@@ -185,7 +188,7 @@ class PartialMove:
         return can_take_removals(self._node) or not any(map(has_removals, changes))
 
     def follow(self, previous: Part) -> None:
-        """Like `compute`, but only apply what has changed."""
+        """Copy the node's states from an earlier pass, and apply the input that has changed since."""
         _copy_states(previous.list_runners(self._number), self._runners)
         old_frozen = [state.runner for state in previous.list_frozen(self._number)]
         _copy_states(old_frozen, [state.runner for state in self._new.list_frozen(self._number)])

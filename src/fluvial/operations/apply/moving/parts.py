@@ -1,4 +1,9 @@
-"""Reads the rows of a plan's nodes in all partitions, from what these and earlier nodes store."""
+"""Reads the rows of a plan's nodes in all partitions, from what these and earlier nodes store.
+
+A resize needs these rows to compute nodes again in the new tasks. A node without stored output computes it from its inputs. A
+"place" is where a node runs: the name of a table, or the shuffle topic. A "host" is the view's runner in one partition, and a
+"side" is the index of one input of a node. `PlacedRows` are pairs of a partition and some of its rows.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -49,8 +54,8 @@ class Part:
     """The plan of one view in all partitions of one division. Methods take the numbers of its nodes.
 
     Attributes:
-        runners: by place and partition.
-        tables: by name and partition.
+        runners: the view's runners, by place and partition.
+        tables: the stored tables, by name and partition.
         scanned: the parts that it reads, by name.
     """
 
@@ -137,7 +142,7 @@ class Part:
         return ((partition, rows.select(names)) for partition, rows in self._read_node(number, since) if len(rows))
 
     def read_table(self, name: str, since: "Part | None") -> PlacedRows:
-        """Like `read_rows`, for a table."""
+        """Yield the rows of a table, or their changes since an earlier version of this part."""
         for partition, table in enumerate(self.tables[name]):
             if since is None:
                 portions = cut_portions(table.scan())
@@ -203,7 +208,7 @@ class Part:
         return fork.read_output(inputs)
 
     def _read_changes(self, number: int, partition: int, since: "Part") -> Rows:
-        """A node that does not store its output computes the changes again, in a copy of its earlier state."""
+        """Yield a node's changes since an earlier version. Without stored output, a copy of its earlier state computes them."""
         node = self.view.nodes[number]
         before = since.list_runners(number)[partition]
         after = self.list_runners(number)[partition]

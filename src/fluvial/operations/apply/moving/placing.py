@@ -1,4 +1,8 @@
-"""Chooses the tasks of a table's keys, and checks where its producers have put them."""
+"""Chooses the new task of each key of a table during a resize, and checks in which partitions its producers have put the keys.
+
+Without a router, a producer's partitioner (its hash of the record key) decides the partition. Producers with different
+partitioners can split a key among partitions, and the views of such a table must be rebuilt.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -49,7 +53,7 @@ class KeyPlacement:
         return max(self._partitioners or [MURMUR2])
 
     def choose_tasks(self, rows: pa.Table, partition: int) -> I64:
-        """Return the tasks of rows of a previous partition. Raises like `note_split_keys`."""
+        """Return the tasks of rows of a previous partition. It may raise `SplitKeysError`."""
         if self.needs_partitioner and not self.has_split_keys:
             fitting = list_fitting_partitioners(rows[self.table.key], partition, self._old_count)
             self._partitioners = fitting if self._partitioners is None else self._partitioners & fitting
@@ -66,7 +70,7 @@ class KeyPlacement:
         """Set `has_split_keys`.
 
         Raises:
-            SplitKeysError: it does not allow these.
+            SplitKeysError: `allows_split_keys` is false.
         """
         if not self.allows_split_keys:
             raise SplitKeysError(self.table)

@@ -1,7 +1,7 @@
-"""Lets settled views continue in new stages: on other logs, and possibly with other partitions or generations.
+"""Lets loaded views continue in new stages: on other logs, and possibly with other partitions or generations.
 
-A new stage knows no offsets of the old logs. So its receivers, queues, checksums and recipients are right as they are, and it
-only takes over the rest.
+The old stages are "settled": they have processed all their input. A new stage knows no offsets of the old logs. So it keeps its
+own receivers, queues, checksums and recipients, and only takes over the rest of the state, such as the rows of nodes.
 """
 
 from collections import defaultdict
@@ -46,7 +46,8 @@ def _refers_to_log(array_name: str) -> bool:
 def restart_stage(stage: PartitionStage, settled: Iterable[PartitionStage]) -> None:
     """Finish a new stage whose table, nodes and alerts have their rows.
 
-    ``settled`` has all previous partitions of its place. It gets the horizons of the first.
+    ``settled`` has the old stages of all partitions of the same table or shuffle topic. The new stage gets the horizons of the
+    first of these.
     """
     predecessors = defaultdict[str, list[ViewOperator]](list)
     for old in settled:

@@ -1,4 +1,6 @@
-"""Brings independent checkpoints to one state in which nothing is in flight.
+"""Runs the stages of all partitions inside a command until they are "settled": no record is in flight, and no work is left.
+
+A resize or a restore needs such a state, but each partition has written its checkpoint at a moment of its own.
 
 The stages first replay the in-flight records of their logs, and so repeat what workers have published. Then they drain: the
 logs continue in memory, with what the stages send each other and with marks, until every view has finished one last epoch. No
@@ -30,7 +32,7 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 Stages = Mapping[tuple[str, int], PartitionStage]
 Publish = Callable[[PartitionStage, StageOutput], None]
 
-# One suffices, unless an erasure makes a partition give it up.
+# One last epoch suffices, unless an erasure makes a partition give it up.
 MAX_EPOCHS = 8
 
 
@@ -47,7 +49,8 @@ class Settler:
         self.stages = dict(sorted(stages.items()))
         self.publish = publish
         self._writers = writers
-        # They follow the in-flight records, as if their senders had crashed. Receivers drop those that they know.
+        # The shuffled records that wait for each partition. They follow the in-flight records, as if their senders had crashed.
+        # Receivers drop those that they know.
         self._shuffled = defaultdict[tuple[str, int], list[ProducerRecord]](list)
         self.newest_record_ms = 0
 
@@ -61,7 +64,7 @@ class Settler:
             self._pass_on(stage, stage.process(records))
 
     def append(self, topic: str, partition: int, records: Sequence[ProducerRecord], time_ms: int) -> None:
-        """Process records that no real log has, with one broker time. The partition must have replayed its tail."""
+        """Process records that no real log has, with one broker time. The partition must have replayed its real records."""
         stage = self.stages[topic, partition]
         if behind := [branch.step.name for branch in stage.branches_before(stage.live_offset)]:
             raise CheckpointError(
@@ -77,7 +80,7 @@ class Settler:
         self.finish_epochs()
 
     def finish_epochs(self) -> None:
-        """Like `drain`, but each partition keeps its horizon."""
+        """Finish all work and one last epoch. Unlike `drain`, it leaves each partition's horizon as it is."""
         self._finish_work(self.stages)
         for _ in range(MAX_EPOCHS):
             epoch = self._end_epoch()
@@ -142,7 +145,7 @@ class Settler:
             stage.join_views()
 
     def _choose_epoch(self) -> int:
-        """Return the first one that follows all others, and has all changes."""
+        """Return the first epoch that follows all earlier epochs, and includes all changes."""
         views = list(self._list_views())
         last_epoch = max((runner.input.newest_epoch for view in views for runner in view.runners), default=0)
         time_ms = max((view.progress.newest_change_ms for view in views), default=0)

@@ -1,4 +1,8 @@
-"""Divides the rows of a node's stores among tasks, without computing anything."""
+"""Divides the rows of a node's stores among the new tasks of a resize, without computing anything.
+
+The "sources" are the stores of the previous partitions, and the "targets" those of the tasks. A resize copies in several passes,
+each with a later version of the sources. Stored rows are sorted by `SCOPE`, a hash of their group or key, and `POSITION`.
+"""
 
 import heapq
 from collections.abc import Callable, Sequence
@@ -18,7 +22,7 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES
 
-# In the place of a task: the rows that would tell have expired, or are removed.
+# Stands for a task that cannot be determined, because the rows with the key have expired or are removed.
 UNKNOWN = -1
 # Takes stored rows and their previous partition, and returns their tasks.
 ChooseTasks = Callable[[pa.Table, int], I64]
@@ -40,7 +44,7 @@ class StoreCopy:
 def copy_stores(
     sources: Sequence[Store], targets: Sequence[Store], choose: ChooseTasks, previous: StoreCopy | None
 ) -> StoreCopy | None:
-    """Fill empty targets, and return what the next version can begin with."""
+    """Fill empty targets, and return the ``previous`` argument for the next pass, which then only copies the changes."""
     copies = [store.fork() for store in (targets if previous is None else previous.targets)]
     for copy in copies:
         if not copy.is_by_time:
@@ -61,7 +65,7 @@ def copy_stores(
 
 
 def spread_store(sources: Sequence[Store], targets: Sequence[Store], choose: ChooseTasks) -> None:
-    """Like `copy_stores`, but every task gets the rows whose task is unknown. They must never change.
+    """Copy rows to their tasks, and to every task if theirs is unknown. Such rows must never change.
 
     The task that gets their key again reads them, and the others never do. An earlier resize may have left such copies.
     """
@@ -112,7 +116,7 @@ def choose_by_scope(rows: pa.Table, partition: int, inputs: Sequence[tuple[Store
 
 
 class TaskIndex:
-    """The tasks of rows by their ids, on disk. An entry has the id as its scope, and the task as its position."""
+    """The tasks of rows by their ids, on disk. A row of its store has the id as its scope, and the task as its position."""
 
     def __init__(self, workspace: Workspace, previous: "TaskIndex | None") -> None:
         self._store: Store = Store(workspace, workspace.schema_of(KEY_COLUMNS, KEY_TYPES), is_by_time=False)

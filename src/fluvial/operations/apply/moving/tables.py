@@ -1,4 +1,9 @@
-"""Divides the rows of a table among tasks. They keep their ids, which the views have stored and published."""
+"""Divides the stored rows of a table among the new tasks of a resize.
+
+Rows keep their ids, which the views have stored and published. The "sources" are the previous partitions, and the "targets" the
+new tasks. A resize copies in several passes, each with one `TableMove`. A table's "history" is its metadata, such as its horizon,
+its column types and the numbering of its events.
+"""
 
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
@@ -95,6 +100,7 @@ class TableMove:
         return ((partition, _open_run(run)) for partition, run in by_id)
 
     def _add_tasks(self, portions: PlacedRows) -> Iterator[pa.Table]:
+        """Yield the rows with a further column that has their task."""
         table = self._placement.table
         for partition, portion in portions:
             rows = match_names(portion, self.targets[0].store.schema)

@@ -1,4 +1,11 @@
-"""Plan what happens to the copy of an external topic whose declaration has changed."""
+"""Plans what `fluvial apply` does with the copy of an external topic whose declaration has changed.
+
+The copy is the topic of fluvial into which copiers convert the records of the external topic, its source. It is either kept, so
+that the change only applies to further records, or replaced by a new copy. This module finds the reasons and the losses of each
+choice, and plans the skipping of gaps: records that the source has deleted before they were copied.
+
+The "position" is a control record with the offsets that copiers have reached, and the history of the declarations they have used.
+"""
 
 import asyncio
 from collections.abc import Iterator
@@ -43,7 +50,7 @@ from fluvial.stream_apps.plan.copy_names import letter_topic
 if TYPE_CHECKING:
     from fluvial.producers.external.conversion import Converter
 
-# With other values of these options, records can have events that had none.
+# With other values of these options, a record that gave no event before can give one.
 _SELECTING_OPTIONS = ("topic", "format", "where", "explode", "values", "texts", "ignore", "start")
 INTERRUPTED = "its last new copy was interrupted"
 _KEEP_HINT = "--keep-copies applies the change only to records that are not copied yet"
@@ -249,6 +256,7 @@ class CopyPlanner:
         return replace(log, first_offsets=tuple(firsts))
 
     def _is_same(self, source: Log) -> bool:
+        """Return whether a topic is the one that has been copied so far, by its name and its id."""
         return (self._position.source, self._position.source_id) == (self._external.topic, source.topic_id)
 
     def _shortened_partitions(self, source: Log) -> list[int]:

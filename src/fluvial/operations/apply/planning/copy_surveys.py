@@ -1,8 +1,8 @@
-"""Read a copy and its source, to find out which events a new copy would lack.
+"""Counts the events in an external topic and in fluvial's copy of it, so that a plan can say what a new copy would lack.
 
-Events do not say from which record they are. So the source is converted by the declarations that have made the copy, and both are
-counted per second of event time. That shows every cause: retention, compaction, another source, and events that were published
-to the copy directly.
+Events do not say from which record they are. So the external topic, the "source", is converted by the declarations that have made
+the copy, and both are counted per second of event time. That shows every cause: retention, compaction, another source, and events
+that were published to the copy directly.
 """
 
 from collections import Counter
@@ -71,7 +71,8 @@ class CopySurvey:
 
     Attributes:
         counts: the events that are not erased, per second of event time.
-        erased_without_id: the erased events and dead letters that a new copy would not recognise.
+        erased_without_id: the erased events and dead letters that a new copy would bring back, because no recorded id matches
+            them.
     """
 
     counts: Counter[int] = field(default_factory=Counter)
@@ -94,7 +95,10 @@ async def survey_source(
 
 @dataclass(frozen=True, slots=True)
 class CopyReader:
-    """Reads the copy ``topic``, whose events ``decoders`` and ``event_times`` describe, one of each per declaration."""
+    """Reads the copy ``topic``. ``decoders`` and ``event_times`` have one item for each declaration that has written to it.
+
+    ``erased_offsets`` are its erased records, and ``erased_ids`` recognises the ids that erasures have recorded.
+    """
 
     settings: Settings
     topic: str

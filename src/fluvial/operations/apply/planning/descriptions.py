@@ -1,4 +1,7 @@
-"""Describes the planned changes for users: their reasons, effects and losses."""
+"""Describes the planned changes for users: their reasons, effects and losses.
+
+It covers changed NOT NULL constraints, unfinished rebuilds and removals. The planners of tables and views describe new rebuilds.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -11,7 +14,7 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 
 class ChangeDescriber:
-    """Turns planned rebuilds and removals into the changes of a plan."""
+    """Makes the `Change` objects that a plan prints. ``findings`` has the deployed state and the reasons for rebuilds."""
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
@@ -21,7 +24,10 @@ class ChangeDescriber:
         self._views = findings.views
 
     def describe_required_columns(self, columns: Mapping[str, list[str]], changes: Sequence[Change]) -> list[Change]:
-        """Return the changes that no comparison of schemas has shown, such as those of external tables."""
+        """Return the changes of NOT NULL that no comparison of schemas has shown, such as those of external tables.
+
+        ``columns`` has the NOT NULL columns of each table, and ``changes`` is what the plan has so far.
+        """
         altered_tables = {change.name for change in changes if change.action == "alter"}
         return [
             Change(table, "alter", 0, ("its NOT NULL constraints have changed",), ("let the workers follow them",))
@@ -45,7 +51,7 @@ class ChangeDescriber:
         )
 
     def describe_removal(self, name: str, dropped: Sequence[str]) -> Change:
-        """Return the change for a name that is no longer declared."""
+        """Return the change for a table or view that is no longer declared. ``dropped`` names those whose rows are deleted."""
         change = Change(name, "remove", self._deployment.generation(name), ("it is no longer declared",))
         if name.startswith(TABLE_PREFIX):
             loss = f"all its stored rows ({count_stored_rows(name, self._deployed):,})"

@@ -1,7 +1,7 @@
 """Finds the permissions that workers and sinks lack for a change. A service that lacks one stops, with all its views.
 
 Nothing records which users the services have, so they are recognised by their other permissions. If the user of the command
-may not see these, nothing is found. All functions block, and raise `FluvialError` if a server does not answer.
+may not list permissions, nothing is found. All functions block, and raise `FluvialError` if a server does not answer.
 """
 
 import logging
@@ -69,7 +69,8 @@ def list_missing_permissions(settings: Settings, catalog: Catalog, plan: ChangeP
 
 
 def _find_unwritable_tables(session: CqlSession, keyspace: str, tables: Collection[str]) -> Iterator[MissingPermission]:
-    # All sinks write their marks there. The role that has created the table has every permission on it.
+    # All sinks write to this table, so its grants show their roles. The role that has created the table has every permission on
+    # it.
     grants = list_grants(session, keyspace, SINK_PROGRESS_TABLE)
     sink_roles = sorted(set(grants.get("MODIFY", ())).difference(grants.get("AUTHORIZE", ())))
     definitions = TableDefinitions(session, keyspace)

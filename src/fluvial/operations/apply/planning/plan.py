@@ -1,4 +1,12 @@
-"""The plan of `fluvial plan` and `fluvial apply`: what happens to each table and view, and why."""
+"""Makes the plan of `fluvial plan` and `fluvial apply`: what happens to each table and view, and why.
+
+`Findings` reads the deployed state and collects reasons for rebuilds. A `TablePlanner` or `ViewPlanner` plans each table or view,
+and this module combines their results with removals and a resize into one `ChangePlan`.
+
+A "reader" is a view that reads another view, and a "beginning" view is new or rebuilt. A rebuilt view is either computed from its
+tables, or "continues" a stored state, which keeps the results of expired events. A "version" of a view is one of its possible
+plans. State is "irreplaceable" if it cannot be computed again.
+"""
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
@@ -259,7 +267,7 @@ class _ChangePlanner:
         )
 
     def _plan_kept_rows(self, continued_views: Collection[str]) -> KeptRows:
-        """The views that continue a stored state publish all their rows anyway."""
+        """Plan the refills and restored rows. Views that continue a stored state need none: they publish all their rows."""
         refills = (
             replace(table.refill, writes_rows=False, is_exact=False) if name in continued_views else table.refill
             for name, table in self._findings.lost_tables.items()
@@ -272,7 +280,7 @@ class _ChangePlanner:
         return {name: planner.comparison.describe_history() for name, planner in self._views.items()}
 
     def _plan_seeds(self, table: TablePlanner, continued_topics: Collection[str]) -> TableSeeds | None:
-        """The views that continue a snapshot need the table's seeds, but get their own."""
+        """Plan the seeds of a table and its computed views. Views that continue a state need the table's, but get their own."""
         views = self._findings.list_beginning_views(table)
         computed_views = tuple(view for view in views if self._views[view.name].continuation is None)
         if len(computed_views) == len(views):
@@ -399,7 +407,10 @@ class _ChangePlanner:
         return tuple(sorted({*topics, *letter_topics, *map(letter_topic, topics)}))
 
     def _list_view_topics(self, name: str) -> list[str]:
-        """Its dead letters stay until they expire, like the notes of which ones were handled."""
+        """Return the topics to delete with a view.
+
+        Its dead letters, and the notes of the handled ones, stay until they expire.
+        """
         result_topic = self._settings.kafka.topic(f"fluvial.{name}")
         own_shuffle = self._catalog.division.name_shuffle_topic(result_topic + SHUFFLE_SUFFIX)
         return [result_topic, own_shuffle]

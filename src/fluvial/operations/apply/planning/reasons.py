@@ -1,4 +1,9 @@
-"""Finds the reasons for rebuilds, by comparing the declarations with what is deployed."""
+"""Finds the reasons for rebuilds, by comparing the declarations with what is deployed.
+
+The reasons are edits, options such as ``--rebuild``, new copies of external topics, and losses of checkpoints, records or
+Cassandra rows. Each is a text for the user. The planner of `fluvial apply` calls the methods of `Findings`, and then plans the
+rebuilds. Kafka is "set back" if it has returned to an older state than the storage has seen.
+"""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator
@@ -32,7 +37,17 @@ from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_ca
 
 
 class Findings:
-    """What is deployed, and the ``reasons`` that its methods have found so far, by view."""
+    """The deployed state, and the reasons for rebuilding each view that the methods have found so far. Blocking.
+
+    Attributes:
+        rows: reads the tables of views in Cassandra.
+        views: the planner of each view, by name.
+        lost_topics: the topics whose checkpoints no longer fit their logs.
+        lost_generations: for each view that has lost rows or records, the generation of these.
+        lost_tables: the views with saved rows whose Cassandra table has lost rows, by name.
+        copies: the planned changes of external topics. ``new_copies`` has those that are copied again.
+        sink_gaps: the results that Kafka has deleted before sinks had written them.
+    """
 
     def __init__(
         self, settings: Settings, catalog: Catalog, options: PlanOptions, registry: Registry, rows: KeyspaceReader
@@ -83,7 +98,7 @@ class Findings:
         return view in self._reasons or view in self.added_views
 
     def add_readers(self, readers: Collection[str]) -> None:
-        """Rebuild some views, as far as the workers run them."""
+        """Give a reason to views that read a view of ``--rebuild``, unless the workers leave them out."""
         for name in sorted(readers):
             if not any(state.is_left_out for state in self.deployed.current(name)):
                 self._add_reason(name, "it shares the work of a view that --rebuild names")

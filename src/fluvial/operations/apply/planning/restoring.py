@@ -1,5 +1,9 @@
 """Plans `fluvial storage restore`, and does all that precedes its `fluvial apply`.
 
+`Restore` finds what Kafka, the registry, Cassandra and the storage have lost, chooses the rows that each table gets, and creates
+what is missing. Its `Survey` has the present tables, the backup, the snapshots and the erasures. A storage is "outdated" if it is
+an earlier copy of the deployment's folder.
+
 Each run begins with what it finds, so one that was interrupted is finished by the next.
 """
 
@@ -53,7 +57,7 @@ def open_sources(settings: Settings, request: RestoreRequest) -> tuple[FileStora
 def continue_restore(
     settings: Settings, catalog: Catalog, options: PlanOptions, request: RestoreRequest
 ) -> PlanOptions:
-    """Return the options with the work of an unfinished restore. It has prepared the stores. Blocking."""
+    """Return the options with the work of an unfinished restore. That has already run `Restore.prepare`. Blocking."""
     try:
         backup, snapshot = open_sources(settings, request)
         if snapshot is not None and (problem := load_and_compare(settings, snapshot)[1]):
@@ -73,7 +77,7 @@ class Restore:
     """One run, which returns to a snapshot, or else to the newest data. Blocking; methods raise `FluvialError`.
 
     Attributes:
-        tables: those that are rebuilt from other rows than their present ones.
+        tables: the tables that are rebuilt from other rows than their present ones.
     """
 
     def __init__(
@@ -142,7 +146,7 @@ class Restore:
             yield "Afterwards, repeat any undo that is newer than these rows, and any erasure that Kafka has lost."
 
     def prepare(self) -> list[str]:
-        """Create what is missing on the servers and in the storage. Return the folders whose lists are written again."""
+        """Create what is missing on the servers and in the storage. Return the folders whose table lists are written again."""
         settings = self._settings
         group = settings.worker.group
         if self._survey.replaces_storage and KafkaAdmin.connect(settings.kafka).describe_group(group).members:
@@ -194,7 +198,11 @@ class Restore:
         return choose_snapshot(self._settings, self._catalog, survey, snapshots, self.tables)
 
     def _settle_division(self) -> Division:
-        """Views can only move into task topics. So a deployment gets these if its topics have other partitions than theirs."""
+        """Return the division in which the restored deployment runs.
+
+        The state of views can only move into task topics. So the deployment gets these if its topics have other partition counts
+        than the views had in their snapshot.
+        """
         settings = self._settings
         divisions = [snapshot.deployment.division for _, snapshot in self._survey.snapshots]
         division = adopt_division(settings, self._catalog, self._list_partitions(), divisions)
@@ -266,7 +274,7 @@ class Restore:
                 yield f"Cassandra lacks the tables of {settings.cassandra.keyspace}. They will be created."
 
     def _find_missing_results(self) -> Iterator[str]:
-        """Single tables and topics of views, which `fluvial apply` creates and fills."""
+        """Yield a line for the missing topics and Cassandra tables of views, which `fluvial apply` creates and fills."""
         settings = self._settings
         catalog = read_deployed_catalog(settings, self._catalog, self._survey.deployment)
         views = catalog.select_views(settings.worker.pipelines)
@@ -280,7 +288,7 @@ class Restore:
             yield f"Cassandra lacks the tables of {', '.join(missing_tables)}."
 
     def _require_no_records(self, topic: str) -> None:
-        """A new registry gives the ids in old records to other schemas, so these would be misread."""
+        """Refuse a topic with records whose schemas are lost. A new registry reuses their ids, so they would be misread."""
         topic_log = self._survey.logs.get(topic)
         if topic_log is not None and topic_log.first_offsets != topic_log.end_offsets:
             raise StorageError(

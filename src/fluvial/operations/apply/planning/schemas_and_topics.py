@@ -1,4 +1,9 @@
-"""Plans the changes that need no rebuild: new schemas of tables, and safer settings of topics."""
+"""Plans the changes that need no rebuild: new schemas of tables, and safer settings of topics.
+
+`fluvial apply` registers a table's schema if it differs from the latest in the registry. In an undo, it withdraws the later
+schemas that the restored one cannot read. A topic is unsafe if its retention or its number of in-sync replicas could lose
+records.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,8 @@
 """Finds the records that Kafka has deleted before sinks had written them, and lets sinks continue after these.
 
-The table of a view counts as lost, so it is written again. The same record of the deployment has that rebuild and
-the offsets to which sinks may skip, so no interruption can leave one without the other.
+Such a range of records is a "gap". `fluvial apply` treats the Cassandra table of the affected view as lost, and writes it again.
+One deployment record has both that rebuild and the offsets to which sinks may skip, so no interruption can leave one without the
+other.
 """
 
 from collections import Counter
@@ -23,7 +24,7 @@ class SinkGaps:
     """The gaps that no earlier plan has dealt with. Creating it blocks, and raises `TransportError`.
 
     Attributes:
-        skippable_offsets: the `DeploymentRecord.skippable_offsets` after the change.
+        skippable_offsets: by topic, the offset of each partition up to which sinks may skip after the change.
     """
 
     def __init__(self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
@@ -50,7 +51,7 @@ class SinkGaps:
             self.skippable_offsets[topic] = [at.end if topic in self._names else at.begin for at in own]
 
     def list_losses(self) -> list[Loss]:
-        """Return one for each table of a view that lacks changes."""
+        """Return a loss for each Cassandra table that lacks changes."""
         return [
             Loss(name, "rows unwritten", self._describe(topic), self._deployment.generation(name), stops_services=False)
             for topic, name in self._names.items()

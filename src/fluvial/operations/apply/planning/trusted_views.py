@@ -1,6 +1,7 @@
-"""Spares the edit of a large application a sample of the rows of every view, which takes 30 ms for each.
+"""Chooses the views whose Cassandra tables `fluvial plan` does not check for lost rows, when a large application is edited.
 
-Nothing is lost if such a table does lack rows: the edit does not read it, and its sink reports that.
+That check samples the rows of a view, which takes 30 ms for each. Nothing is lost if the table of such a "trusted" view does lack
+rows: the edit does not read it, and its sink reports the loss.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,7 @@
 """Finds the moment from which producers may have used the added partitions of a table that has no router.
 
-Workers check their topics between fetching and processing a batch, so they have processed nothing from then on.
+Adding partitions to a topic sends keys to other partitions. Workers check their topics between fetching and processing a batch,
+so they have processed nothing from that moment on. A resize can therefore move their state, and route the later records by key.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,7 +28,7 @@ def count_old_partitions(deployed: Deployed, topic: str) -> int:
 
 
 def find_growth_time(settings: Settings, catalog: Catalog, deployed: Deployed) -> int | None:
-    """Return the broker time of the first record that the previous partitions do not explain; None if there is none. Blocking."""
+    """Return the broker time of the first record that was partitioned by the new count; None if there is none. Blocking."""
     tables = catalog.select_tables(settings.worker.pipelines)
     return min((time for table in tables for time in _list_times(settings, deployed, table.task_topic)), default=None)
 

@@ -1,6 +1,7 @@
-"""The results that a resize computes behind its seals. Another attempt would compute others, so they wait for its commit.
+"""Encodes the results of the last epoch, which a resize computes in memory after the workers have stopped at its seals.
 
-Until then they are a seed of their own, whose one array is an Arrow stream with `SCHEMA`.
+Another attempt would compute other results, so they are only published once the new division is committed. Until then they are
+stored like a seed, whose one array is an Arrow stream of Kafka records with `SCHEMA`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -14,7 +15,7 @@ import pyarrow as pa
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords
 
-# In place of the topic of that seed.
+# Seeds are stored under the name of a topic. This seed has none, and uses this name.
 LAST_OUTPUT = "last-output"
 SCHEMA = pa.schema(
     {
@@ -39,7 +40,7 @@ def encode_last_output(output: Iterable[EncodedColumns | EncodedRecords]) -> dic
 
 
 def decode_last_output(seed: Mapping[str, Any]) -> Iterator[EncodedRecords]:
-    """Undo `encode_last_output`."""
+    """Yield the records in a seed that `encode_last_output` has made."""
     for batch in pa.ipc.open_stream(seed["components"][LAST_OUTPUT]["arrays"]["records"].tobytes()):
         for topic, rows in groupby(batch.to_pylist(), itemgetter("topic")):
             records = [

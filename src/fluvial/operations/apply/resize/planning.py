@@ -1,4 +1,8 @@
-"""Decides whether `fluvial apply` resizes, and says what that does."""
+"""Decides whether `fluvial apply` changes the number of tasks, and adds that change and its steps to the plan.
+
+A resize comes first if an earlier one was interrupted, or if a topic has got more partitions ("growth"), because workers have
+stopped in both cases. It comes last if ``worker.parallelism`` has changed, or if a table with several partitions needs a router.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -38,10 +42,13 @@ class ResizePlanner:
         self._deployed = read_deployed(settings, self._topics)
 
     def plan_first_step(self) -> ChangePlan | None:
-        """Return the plan for views that stand still. Nothing else can be planned until it is applied."""
+        """Return a plan for an interrupted resize or for added partitions, or None.
+
+        Nothing else can be planned until it is applied.
+        """
         deployed = self._deployed
         deployment = deployed.deployment
-        # The checkpoints also show the seals of a record that is lost.
+        # The checkpoints also show the seals if the deployment record is lost.
         seal = max([deployment.seal, *(one.values.get(SEAL, 0) for one in deployed.manifests.values())])
         if seal > deployment.lifted_seal:
             effect = "let the workers continue with the previous tasks"

@@ -1,4 +1,9 @@
-"""The tasks that a resize replaces: seals their logs, and brings them to one moment."""
+"""Stops the tasks that a resize replaces, and brings their state to one moment, from which it can be moved.
+
+`ReplacedTasks` writes a seal into each of their partitions, and waits for the workers to stop there. It then "settles" the tasks:
+it loads their checkpoints into this process, replays the records up to the seals, and finishes a last epoch in memory. It also
+watches for erasures, because a copy of the state would keep the erased id. A "place" is a topic with a partition.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
@@ -41,7 +46,7 @@ POLL_SECONDS = 0.1
 FETCH_WAIT_MS = 5
 # Longer than it takes the group to replace a worker that has died.
 SEAL_SECONDS = 120.0
-# Workers get so long to finish the epoch in which their tables were sealed.
+# Workers get this long to finish the epoch in which their tables were sealed.
 LAST_EPOCH_SECONDS = 5.0
 # Far longer than an erasure takes from a table to its last view.
 ERASURE_MS = 300_000
@@ -63,7 +68,10 @@ class Settled(NamedTuple):
 
 
 class ReplacedTasks:
-    """``factory`` has their tables and views, and the partitions of their checkpoints. Methods raise `FluvialError`."""
+    """The tasks before a resize. Methods raise `FluvialError`.
+
+    ``factory`` makes stages with their tables and views, for the partition counts of their checkpoints.
+    """
 
     def __init__(self, settings: Settings, factory: StageFactory, writers: TopicEncoders, registry: Registry) -> None:
         self._settings = settings
@@ -88,14 +96,14 @@ class ReplacedTasks:
         return restore_stages(self._factory, {place: {**state, "read_offset": 0} for place, state in states.items()})
 
     async def require_no_erasure(self) -> None:
-        """Check that none has begun since this object was created. The copied files would keep its id."""
+        """Check that no erasure has begun since this object was created. The copied files would keep its id."""
         ends = self._admin.last_stable_offsets(self._table_places)
         if await self._has_erasure(self._searched_offsets, ends):
             raise ChangeError("an erasure has interrupted the resize", hint=f"let it end; then {AGAIN_HINT}")
         self._searched_offsets = ends
 
     async def has_recent_erasure(self) -> bool:
-        """Return whether one from before this object may still be on its way through the views. It connects the reader."""
+        """Return whether an erasure from before this object may still be on its way through the views. It connects the reader."""
         begins = self._find_offsets(self._table_places, self._settings.clients.now_ms() - ERASURE_MS)
         deployed = read_deployed(self._settings, self._factory.plans)
         for topic, partition in self._table_places:
@@ -116,7 +124,7 @@ class ReplacedTasks:
     async def seal(self, publisher: Publisher, number: int) -> None:
         """Write a seal into each partition.
 
-        Those of tables come first, so that the workers can finish their epoch. With their warm caches, they are quicker
+        The partitions of tables come first, so that the workers can finish their epoch. With their warm caches, they are quicker
         than `settle`.
         """
         shuffled_places = [place for place in self._places if place not in self._table_places]
@@ -144,7 +152,10 @@ class ReplacedTasks:
             await asyncio.sleep(POLL_SECONDS)
 
     async def wait_until_stopped(self) -> None:
-        """Return when the workers have checkpoints at the seals, or none is left. Workers that know no seals would read on."""
+        """Return when the workers have checkpoints at the seals, or no worker is left.
+
+        Workers that know no seals would read on.
+        """
         store = self._store
         partitions = self._admin.partition_counts([store.topic])[store.topic]
         follower = CheckpointFollower(self._settings.kafka, store.topic, partitions, self._state_ids)
@@ -166,7 +177,8 @@ class ReplacedTasks:
     async def settle(self, publisher: Publisher, grown_at_ms: int | None) -> Settled:
         """Publish the records that a worker could still publish, and finish the rest in memory.
 
-        The tables get the records up to the last seal, or those before ``grown_at_ms``; see `find_growth_time`.
+        The tables get the records up to the last seal, but none from ``grown_at_ms`` on. That is the broker time from which
+        producers have used added partitions, if there are any.
         """
         settler = Settler(self.load(), self._writers, self._collect)
         # After the load, so that the shuffle topic has all that the checkpoints of its senders cover.
@@ -210,7 +222,10 @@ class ReplacedTasks:
         return offsets, time_ms
 
     async def _top_up(self, settler: Settler, table: SqlTable, end_ms: int) -> list[int]:
-        """Give a table the records before a time, so that the last epoch is one of all tables. Return its origin offsets."""
+        """Give a table the records before a time, so that all tables end at the same time.
+
+        Return the offsets at which the table's own topic continues.
+        """
         first_offsets = read_logs(self._settings, [table.topic])[table.topic].first_offsets
         origins = partitions_of({table.topic: len(first_offsets)})
         ends = self._find_offsets(origins, end_ms)

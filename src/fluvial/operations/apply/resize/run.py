@@ -1,4 +1,8 @@
-"""Copies the state of tables and views into the seeds of another number of tasks, mostly while the workers run."""
+"""Copies the state of tables and views into the seeds of another number of tasks, mostly while the workers run.
+
+A `Move` creates the topics of the new division, and copies the workers' checkpoints in several passes. Then it stops the workers
+with seals, copies the last changes, and stores the result as seeds. The step `MoveState` runs it, and commits the division.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -40,7 +44,8 @@ from fluvial.stream_apps.worker.stage_factory import StageFactory
 
 # Each pass copies what has changed during the one before. The views wait for the last, which should be short.
 SHORT_PASS_SECONDS = 5.0
-# A pass that takes more of the time of the one before consists of fixed costs, so further ones would be no shorter.
+# A pass that takes more than this share of the time of the one before consists of fixed costs, so further ones would be no
+# shorter.
 MAX_SHRINKING_SHARE = 0.75
 MAX_PASSES = 4
 
@@ -57,7 +62,8 @@ class Move:
 
     Attributes:
         seal: the number of its seals and seeds.
-        grown_topics: those that have more partitions than the state.
+        grown_topics: the topics that have more partitions than the state.
+    replaced: the present tasks, which it loads and seals.
     """
 
     def __init__(self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, registry: Registry) -> None:
@@ -171,7 +177,10 @@ class Move:
 def _build_new_factory(
     settings: Settings, divided: Catalog, deployment: DeploymentRecord, registry: Registry
 ) -> StageFactory:
-    """Views keep their generations, because their rows stay. Tables get new ones, because their offsets begin again."""
+    """Return the factory for the stages of the new tasks.
+
+    Views keep their generations, because their rows stay. Tables get new ones, because their offsets begin again.
+    """
     plans = divided.plans(settings.worker.pipelines)
     tables = (step.name for plan in plans.values() for step in plan.tables)
     raised = {name: TableRebuild("", deployment.raised_by(name) + 1, "done") for name in tables}

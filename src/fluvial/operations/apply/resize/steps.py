@@ -1,5 +1,7 @@
 """The steps of a resize: copy the state while workers run, seal their logs, copy the rest, commit, and switch.
 
+To "switch" is to let the workers continue with the new tasks, and to "lift" the seals is to let them read past these.
+
 interrupted            the next `fluvial apply`
 before the seals       deletes the copy
 before the commit      lifts the seals
@@ -34,7 +36,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class MoveState(Step[Run]):
-    """Makes the seeds of some tasks. The views wait from its last pass on. Its entry in the journal commits the resize."""
+    """Copies the state into the seeds of a new number of ``tasks``, and commits the resize in the journal.
+
+    The views wait from its last pass on.
+    """
 
     tasks: int
 
@@ -51,7 +56,7 @@ class MoveState(Step[Run]):
         registry = run.resources.enter_context(open_registry(settings.registry))
         move = Move(settings, catalog, run.deployment, registry)
         run.resources.callback(move.close)
-        if not move.grown_topics:  # or no worker can run
+        if not move.grown_topics:  # with added partitions, no worker can run
             progress = _follow_all_steps(run, catalog)
             # Each round takes a checkpoint. They are only needed so that no file with an erased id is copied.
             if not asyncio.run(move.replaced.has_recent_erasure()):
@@ -82,7 +87,7 @@ class MoveState(Step[Run]):
 
 def _undo(run: Run) -> None:
     try:
-        with suppress(LeaseLostError):  # the successor decides
+        with suppress(LeaseLostError):  # the next holder of the lease decides
             if run.deployment.is_sealed:
                 _lift_seals(run)
     except FluvialError as error:
@@ -146,7 +151,7 @@ def _follow_all_steps(run: Run, catalog: Catalog) -> RebuildProgress:
 
 
 class TakeSnapshot(Step[Run]):
-    """See `protect_resized_views`."""
+    """Takes a snapshot of the new tasks, so that a restore need not move the state again."""
 
     def run(self, run: Run) -> None:
         protect_resized_views(run.settings)

@@ -1,4 +1,8 @@
-"""Finishes a committed resize from its seeds. It needs no declarations, and can be repeated."""
+"""Finishes a committed resize from its seeds. It needs no declarations, and can be repeated.
+
+The seeds have the state of the new tasks, and become their first checkpoints. One further seed has the "last output": the results
+of the epoch that the resize has finished in memory, which are only published now. All are stored under the number of the seal.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -21,7 +25,7 @@ from fluvial.stream_apps.worker.publishing import wait_for_deliveries
 
 # In the seed of the last output: the topics of the other seeds.
 TOPICS = "topics"
-# There too: the topics of the tables that were moved with split keys.
+# Also in that seed: the topics of the tables that were moved with split keys.
 SPLIT_TOPICS = "split_topics"
 States = Mapping[StateId, Mapping[str, Any]]
 
@@ -61,7 +65,7 @@ async def install_seeds(settings: Settings, deployment: DeploymentRecord, divisi
 
 
 def with_split_keys(rebuild: Rebuild, topic: str) -> Rebuild:
-    """Return the entry of a table with the loss for which `fluvial apply` brings the rows of each key together."""
+    """Return a table's rebuild record with a "split" loss, for which `fluvial apply` brings each key's rows together."""
     loss = AcceptedLoss("split", topic, f"the records of {topic} that were in other partitions than their keys")
     return replace(rebuild, losses=(loss,))
 
@@ -78,7 +82,7 @@ class LostSeedError(ChangeError):
 
 
 def _describe_rebuilds(deployment: DeploymentRecord, checkpoints: States) -> dict[str, Rebuild]:
-    """Return entries by which workers know that the new logs lack the earlier records."""
+    """Return rebuild records by which workers know that the new logs lack the earlier records."""
     inputs = defaultdict[str, list[RebuildInput]](list)
     rebuilds = {}
     for place, state in checkpoints.items():

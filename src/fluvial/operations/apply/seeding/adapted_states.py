@@ -1,4 +1,9 @@
-"""Fills the frozen state of a first stateful node from that of another one, as an `Adaptation` says."""
+"""Converts the frozen state of a node for the node that replaces it in an edited view, while `fluvial apply` makes seeds.
+
+A frozen state is what a first stateful node has computed from expired events, so it cannot be computed again. It holds either
+events or totals. The planner's `Adaptation` has a SQL expression over the stored columns for each column of the new node, and
+says which columns lack the expired events. The "meaning" of a stored value is a text that says how it follows from the events.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -25,7 +30,7 @@ from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 _STORE = re.compile(r"nodes\.node\d+\.store\d")
-# Ends the meaning of a sum of deviations.
+# The meaning of a sum of deviations ends with this text.
 _OF_ZEROS = " OF CAST(0 AS DOUBLE)"
 
 
@@ -55,6 +60,7 @@ class _Adapter:
         self._types = {**state.stateful.part.types, **self._stored_types, SOURCE_ID: "BIGINT"}
 
     def fill(self, arrays: Arrays) -> None:
+        """Convert the stored arrays, and write the result into the new node."""
         node = self._node
         source = self._adaptation.source
         portions = self._read_stored(arrays)

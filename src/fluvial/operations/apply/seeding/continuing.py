@@ -1,6 +1,11 @@
 """Lets views continue a stored state: brings them to the seeds of their tables, and publishes their rows in a new generation.
 
-The rows follow the record of that generation, and precede all that workers publish in it. If the command is killed in between,
+This keeps the results of expired events, which a rebuild could not compute. The state is that of a snapshot or of the workers'
+checkpoints, and is already loaded into stages, which a `Settler` runs. The seeds of the tables are the "targets" that it must
+reach.
+
+The rows are published after the deployment has recorded that generation, and precede all that workers publish in it. If the
+command is killed in between,
 the next one begins again with a further generation.
 """
 
@@ -51,7 +56,10 @@ from fluvial.stream_apps.worker.stage_factory import StageFactory
 
 
 class ContinuedViews:
-    """The views of a plan that continue. Blocking; methods raise `FluvialError`."""
+    """The views of a plan that continue a stored state.
+
+    Call `add_table` for each table, `make_seeds`, and `publish_rows`. Blocking; methods raise `FluvialError`.
+    """
 
     def __init__(self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> None:
         assert plan.seeds.replayed_views is not None
@@ -78,7 +86,11 @@ class ContinuedViews:
         return RepeatedErasures(source.later_erasures, views, self._settler, source.rows, now_ms)
 
     def add_table(self, inputs: TableInputs, partitions: Sequence[TablePartition]) -> None:
-        """Take the seeds of a table. If events have expired since the snapshot, only the log has all that came before."""
+        """Take the seeds of a table as the target of its views.
+
+        If events have expired since the snapshot, the views read the log up to the seeds, because the stored rows lack these
+        events.
+        """
         table = inputs.table
         topic = table.task_topic
         if topic not in self._plans:
@@ -116,9 +128,11 @@ class ContinuedViews:
                 self._report(ProgressUpdate(self._source.title, activity, records.next_offset - first, end - first))
 
     def make_seeds(self, registry: Registry) -> Iterator[tuple[Log, list[PartitionStage]]]:
-        """Yield each topic with its partitions, once all tables are added."""
+        """Bring the views up to their tables, and yield each topic with the stages that become its seeds."""
         self._report(ProgressUpdate(self._source.title, "bringing its views up to date"))
-        if self._source.later_erasures:  # they may have the id, and workers have published them before the erasure
+        if (
+            self._source.later_erasures
+        ):  # dead letters may have the id, and workers have published them before the erasure
             self._source.rows.letters.clear()
         follow_tables(self._settler, {place: target.table for place, target in self._targets.items()})
         self._erasures.drop_frozen_rows()
@@ -169,7 +183,7 @@ class ContinuedViews:
             writers = topic_encoders(self._plans, self._catalog, registry)
         async with open_publisher(self._settings.kafka) as publisher:
             for view in self._views:
-                if not self._plan.deployment.view_rebuild(view.name).holds_rows:  # see `HeldRows` for the others
+                if not self._plan.deployment.view_rebuild(view.name).holds_rows:  # the others only publish differences
                     await self._publish_view(view, writers, publisher)
             for topic, plan in self._plans.items():
                 letters = encode_output(StageOutput(dead=self._source.rows.letters[topic]), plan, writers)

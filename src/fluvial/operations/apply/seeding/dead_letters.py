@@ -1,8 +1,12 @@
-"""Settles the dead letters whose records a rebuilt table takes in, so that no redrive counts these twice.
+"""Closes the dead letters whose records a rebuilt table accepts after all, so that no redrive counts these records twice.
 
-A `RedriveLock` keeps redrives away meanwhile. The seeds show which records of the known letters they accept. The previous workers
-write further letters until they pause, and the new ones read those records again, so `settle_late_letters` follows the pause.
-Each settlement names its generation. It is taken back if that is never recorded, or if the table returns to earlier rows.
+To "settle" a letter is to store a resolution that says whether the table has its record. The resolution lists the generations in
+which that has changed, so an odd number of them means that the table has taken the record in. A settlement is taken back if its
+generation is never recorded, or if the table returns to earlier rows.
+
+A `RedriveLock` keeps redrives away meanwhile. The seeds show which records of the known letters the table accepts. The previous
+workers write further letters until they pause, and the new ones read those records again, so `settle_late_letters` follows the
+pause.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -52,7 +56,7 @@ class TableLetters:
         self._queues = {topic: count for topic, count in self._log.topics().items() if topic == table.topic}
 
     def read(self, upto: Offsets | None = None, seen: Offsets | None = None) -> Iterator[StoredDeadLetter]:
-        """Yield the table's own letters. ``upto`` and ``seen`` are passed to `DeadLetterLog.letters`."""
+        """Yield the table's own letters. ``upto`` limits the offsets, and ``seen`` receives the offsets that were reached."""
         step_name = TABLE_PREFIX + self._table.name
         for letter in self._log.letters(self._queues, upto, seen):
             if letter.stage in ("decode", "validate") or step_name in list_named_readers(letter.error_message):
@@ -65,7 +69,7 @@ class TableLetters:
         generation: int,
         taken_before: Collection[RecordId] = (),
     ) -> None:
-        """Record whether a generation has some records. Of the others, it has those that a previous generation had.
+        """Store for each record in ``outcomes`` whether ``generation`` has it. Other records stay as in ``old_generation``.
 
         ``taken_before`` are records that no earlier generation has refused.
         """
@@ -128,7 +132,10 @@ class LetterSettlement:
 
 
 def settle_late_letters(settings: Settings, catalog: Catalog) -> None:
-    """End each `RedriveLock` of the worker group, also that of an interrupted command. Blocking."""
+    """Settle the letters that workers have written since the seeds were begun, and end each `RedriveLock`. Blocking.
+
+    That includes the locks of an interrupted command.
+    """
     locks = [one for one in read_redrive_locks(settings.kafka) if one.group == settings.worker.group]
     tables = {table.topic: table for table in catalog.tables.values()}
     for lock in locks:

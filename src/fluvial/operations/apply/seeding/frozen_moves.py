@@ -2,6 +2,9 @@
 
 If the node relies on having all rows of a key, its rows follow their keys. Other nodes compute partial results that a later
 node merges, so theirs can stay in any partition.
+
+`fluvial apply` does this when it rebuilds a table. A frozen state is what a node has computed from expired events, so it cannot
+be computed again. A scope identifies a group of the node's rows by a hash.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,7 +26,7 @@ from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, wit
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
-# Below the ids of all events of a table, which may get those that the expired ones had.
+# Expired events get new ids from here on, below those of all stored events. The stored events may get their previous ids.
 _FIRST_EXPIRED_ID = -(3 << 61)
 _NO_SCOPES = np.zeros(0, np.int64)
 

@@ -1,4 +1,9 @@
-"""Keeps frozen states aligned with a table while `fluvial apply` reads its log, or moves its rows."""
+"""Provides the frozen states for the seeds of new and rebuilt views, and keeps them aligned with the seeds of their table.
+
+A frozen state is what a first stateful node has computed from the expired events of a table. While `fluvial apply` reads the
+table's log, further events expire or are erased, and the states must get these updates. If the table's rows move to other
+partitions, the states move with them.
+"""
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
@@ -57,6 +62,7 @@ class FrozenSeeds:
         ]
 
     def _load(self, stateful: FirstStatefulNode, deployed: DeployedPartition) -> FrozenState:
+        """Return a node's stored frozen state in a partition, brought up to the horizon and the erasures of the table."""
         table = open_table(self._recipe.step.table, self._workspace, deployed.number)
         state = open_frozen_state(stateful, self._workspace, table)
         if not deployed.history.horizon_ms:
@@ -94,7 +100,7 @@ class FrozenSeeds:
     def move(self, tables: Sequence[StoredTable], choose: ChoosePartitions) -> None:
         """Move the states along with the rows into new partitions.
 
-        These get the latest of the old horizons, so further events can expire.
+        The new partitions get the latest of the old horizons, so further events can expire.
         """
         expiring = [table for table in tables if table.history.horizon_ms]
         self._states = [self._move_node(states, tables, choose) for states in self._states] if expiring else []

@@ -1,5 +1,8 @@
 """Reads the present state and rows of the unchanged views that `fluvial apply` continues. Workers go on meanwhile.
 
+Such a view is rebuilt with its table, but computing it again would lose the results of expired events. So its checkpoints are
+loaded into this process instead.
+
 This needs no ``storage.url``. The reads have the order of a snapshot: checkpoints, the last rows, and then the in-flight records.
 So the rows have all that the checkpoints have published, and none that a replay of the in-flight records does not repeat.
 
@@ -49,6 +52,8 @@ def add_present_views(settings: Settings, catalog: Catalog, plan: ChangePlan, re
 
 
 class _PresentViews:
+    """Loads the views from the workers' checkpoints, or from the seeds of an interrupted run."""
+
     def __init__(self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> None:
         self._settings = settings
         self._report = report

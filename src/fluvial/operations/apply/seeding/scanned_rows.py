@@ -1,6 +1,11 @@
-"""Gives a new or rebuilt reader the frozen rows of the views that it scans. Only their tables have these.
+"""Gives a new or rebuilt view the frozen rows of the views that it reads, while `fluvial apply` makes its seeds.
 
-The reader takes the other rows from its own runner of each view, which it either continues or computes again.
+The new view is the "reader", and the others are the "scanned" views. Only their Cassandra tables have the frozen rows, because
+the events have expired. The reader takes all other rows from its own runner of each scanned view, which it either continues or
+computes again.
+
+A "cutoff" selects the rows before some time, which come from Cassandra. A "place" is where a view's last node runs: the name of a
+table, or the shuffle topic.
 """
 
 from collections import defaultdict

@@ -1,4 +1,11 @@
-"""Make the seeds of stored tables, and of the views that begin with these or with running views.
+"""Makes and stores the seeds of a plan: the first checkpoints of rebuilt tables, and of new and rebuilt views.
+
+For each table, `TableSeeding` takes the stored rows, reads the log as the table's recipe says, and moves the rows if they get
+other partitions. Then it lets the views begin with these rows, their frozen states, and the states of running views that they
+read. Seeds for the shuffle topic, and for views that continue a stored state, follow. All seeds are stored under a number, which
+the returned deployment record names.
+
+The "fate" of a table's log (``recipe.log``) is "same", "truncated", "recreated", or "copied" again from an external topic.
 
 This precedes all other steps of `fluvial apply`. So an interruption has either changed nothing, or the recorded seeds have all
 rows that the later steps discard.
@@ -76,7 +83,7 @@ log = logging.getLogger(__name__)
 
 
 class SeedWriter:
-    """Stores seeds for the workers. Unless it ``changes_servers``, nothing else is written either, such as dead letters."""
+    """Stores seeds for the workers. A subclass sets ``changes_servers`` to false if not even dead letters may be written."""
 
     changes_servers = True
 
@@ -124,7 +131,7 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
 def make_seeds(
     settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress, writer: SeedWriter
 ) -> DeploymentRecord:
-    """Like `store_seeds`, with any writer."""
+    """Make the seeds of a plan, pass them to a writer, and return the deployment record with them."""
     recorded = read_deployment(settings)
     # No other run has used this number, so no worker has read a seed that is written here.
     number = max(
@@ -249,7 +256,7 @@ class _PlanSeeding:
     def _store_shuffled(
         self, number: int, running: RunningViews | None, scanned: ScannedRows, expired: Sequence[ExpiredEvents]
     ) -> dict[str, RebuildInput]:
-        """Like `TableSeeding.store`, for the shuffle topic. It only needs seeds if views begin with the rows of others."""
+        """Store the seeds of the shuffle topic, if views begin with the rows of others. Return the input of each view."""
         topic = self.catalog.shuffle_topic
         computed_views = (view for view in self._new_views if view.name not in self.plan.seeds.continuations)
         views = {view.name: view for view in computed_views if topic in view.topics.values()}
@@ -310,7 +317,7 @@ class TableSeeding:
         self._running = running
         self._scanned = scanned
         self._view_inputs: dict[str, ExpiredInput] = {}
-        #: As of the seeds, after `store`.
+        #: After `store`, these are the expired events and the partitions that the seeds have.
         self.expired = ExpiredEvents(inputs)
         self.partitions: Sequence[TablePartition] = ()
         self.watched: WatchedRecords | None = None
@@ -370,7 +377,7 @@ class TableSeeding:
 
     @property
     def has_skipped_expiry(self) -> bool:
-        """See `TableRows`."""
+        """Whether the seeds have ignored expiry marks in the log."""
         return self._rows.has_skipped_expiry
 
     def list_lasting_edits(self) -> tuple[RecordedEdit, ...]:
@@ -385,6 +392,7 @@ class TableSeeding:
     # --- the rows
 
     def _listen(self, writer: SeedWriter, deployed: DeployedPartition) -> LogListener:
+        """Return the callbacks for reading a partition's log, which update frozen states and publish new dead letters."""
         if not writer.changes_servers:
             return LogListener(self._frozen.observe(deployed))
         read_offset = max(deployed.next_offset, self._deployed.find_read_offset(deployed.number))
@@ -417,7 +425,7 @@ class TableSeeding:
                 await delivery
 
     def _require_planned(self, tables: Sequence[StoredTable]) -> None:
-        """Nobody was asked about an edit that altered no row when it was planned. Records may have arrived since."""
+        """Raise a `ChangeError` if the edit alters rows that have arrived since the plan, which showed the user no loss."""
         recipe = self._recipe
         if not recipe.converts or self._seeds.alters_rows or recipe.log != "same":
             return
@@ -429,7 +437,7 @@ class TableSeeding:
             raise ChangeError(f"{problem}, so nothing was changed", hint=APPLY_HINT)
 
     def _renumber(self, partitions: Sequence[TablePartition]) -> list[TablePartition]:
-        """Return the partitions of the present or future log."""
+        """Return the partitions for a log with other offsets or partitions. Events get new ids, unless views need the old."""
         sources = [partition.table for partition in partitions]
         if self._seeds.keeps_ids:
             for table, deployed in zip(sources, partitions, strict=True):
@@ -457,7 +465,7 @@ class TableSeeding:
                 rewriting.drop_events_after(table, self._seeds.kept_until_ms)
 
     def _hand_over(self, rows: RoutedRows, partitions: Sequence[TablePartition]) -> list[TablePartition]:
-        """Like `_renumber`, for the tasks of a routed table. Their events keep their ids unless they move."""
+        """Return the tasks of a rebuilt table that has a router. Their events keep their ids unless they move."""
         tables = [partition.table for partition in partitions]
         origin_offsets = self._choose_origin_offsets(tables)
         self._drop_copied_events(tables)
@@ -472,7 +480,10 @@ class TableSeeding:
         return rows.hand_over(partitions, tables, origin_offsets)
 
     def _choose_origin_offsets(self, tables: Sequence[StoredTable]) -> Sequence[int]:
-        """Like `_find_next_offset`. The marks of deletions are not in that topic, so its old records would undo these."""
+        """Return the offsets at which the router continues in the table's own topic.
+
+        The marks of deletions are not in that topic, so reading its old records again would undo the deletions.
+        """
         log = self._deployed.origin_log
         fate = self._recipe.log
         if fate == "copied":
@@ -489,6 +500,7 @@ class TableSeeding:
         return log.end_offsets
 
     def _find_next_offset(self, number: int, deployed: Sequence[TablePartition]) -> int:
+        """Return the offset at which workers continue a partition."""
         log = self._deployed.log
         fate = self._recipe.log
         if fate == "copied":

@@ -1,4 +1,8 @@
-"""The steps that change topics, schemas and Cassandra's tables."""
+"""The steps of `fluvial apply` that change topics, schemas and Cassandra's tables, and that check rows or publish frozen ones.
+
+Most run while the services have paused the affected views. Each step gets the `Run`, which has the settings, the declarations and
+the planned deployment record. A "held" view keeps its previous Cassandra table until its new rows are complete.
+"""
 
 import asyncio
 from collections.abc import Collection, Sequence
@@ -77,10 +81,10 @@ class CreateWhatIsMissing(Step[Run]):
     """Creates topics, schemas and tables, and notes those that differ from their declarations.
 
     Attributes:
-        replaced_topics: those whose schemas need not be compatible with their previous ones.
-        altered_names: the results whose tables a later step alters.
-        undone_tables: those that return to the schema of a snapshot.
-        unchanged_names: the results whose schemas need no look if they were recorded lately.
+        replaced_topics: the topics whose schemas need not be compatible with their previous ones.
+        altered_names: the views whose Cassandra tables a later step alters.
+        undone_tables: the tables that return to the schema of a snapshot.
+        unchanged_names: the views whose schemas need no check if they were recorded lately.
     """
 
     replaced_topics: Sequence[str]

@@ -1,4 +1,9 @@
-"""What the steps of one plan share: the servers, the services, and the deployment record as they have changed it."""
+"""What the steps of one plan share: the servers, the services, and the deployment record as they have changed it.
+
+The deployment record tells the services what to run. It has a `Rebuild` for each rebuilt table or view, whose status is "paused"
+while it is prepared, "log" while workers catch up, and then "done". A rebuild is "held" while sinks keep the view's previous rows
+in Cassandra. Services follow each revision of the record by reloading, or else by restarting.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -28,7 +33,7 @@ from fluvial.stream_apps.plan.views.step import TableStep
 
 @dataclass(frozen=True, slots=True)
 class Rebuilt:
-    """Some of what is being rebuilt."""
+    """A selection of the tables and views that are being rebuilt."""
 
     tables: list[TableStep]
     views: list[PlannedView]
@@ -40,7 +45,7 @@ class Rebuilt:
 
 
 def select_rebuilt(settings: Settings, catalog: Catalog, deployment: DeploymentRecord, *statuses: Status) -> Rebuilt:
-    """Return what the settings select, and has one of some statuses."""
+    """Return the tables and views that the settings select, and whose rebuilds have one of the ``statuses``."""
     selection = settings.worker.pipelines
     names = {name for name, rebuild in deployment.rebuilds.items() if rebuild.status in statuses}
     return Rebuilt(
@@ -63,8 +68,8 @@ class Run:
         unstored_declarations: `record` stores them with it, so that services get both at once.
         can_reload: whether services can follow the next revisions without a restart.
         restarting_members: the services that have been told to restart.
-        views_without_old_rows: those whose tables were empty when their continued rows were published.
-        preloader: it must have ended before this process does the work of the workers.
+        views_without_old_rows: the views whose tables were empty when their continued rows were published.
+        preloader: loads a worker's code in advance. It must have ended before this process does the work of the workers.
         resources: what must last until the end of the plan.
     """
 
@@ -89,13 +94,13 @@ class Run:
         self.resources = ExitStack()
 
     def set_status(self, names: Iterable[str], status: Status) -> None:
-        """Change the instructions for some rebuilds."""
+        """Set the status of some rebuilds, without storing the record."""
         rebuilds = self.deployment.rebuilds
         changed = {name: rebuilds[name].with_status(status) for name in names}
         self.deployment = self.deployment.with_rebuilds(changed)
 
     def record(self, revisions: int = 0) -> None:
-        """Store the deployment record."""
+        """Store the deployment record, with its revision raised by ``revisions``."""
         reloads = self.deployment.reloads + revisions if self.can_reload else 0
         self.deployment = replace(self.deployment, revision=self.deployment.revision + revisions, reloads=reloads)
         declarations, self.unstored_declarations = self.unstored_declarations, None
@@ -106,7 +111,7 @@ class Run:
         self.record(revisions=1)
 
     def announce_and_wait(self) -> None:
-        """Like `announce`, and return when the running services follow it, or have stopped to restart."""
+        """Store a new revision, and return when the running services follow it, or have stopped to restart."""
         members = self.services.members()
         self.announce()
         if self.can_reload:
@@ -137,7 +142,11 @@ class Run:
 
 
 def can_reload(plan: ChangePlan, catalog: Catalog) -> bool:
-    """Return whether a plan leaves copies, stored rows and the topics of all these as they are."""
+    """Return whether services can follow a plan without a restart.
+
+    For that, it must leave the copies of external topics, the stored rows of tables, and the topics that workers read as they
+    are.
+    """
     sql_names = {*catalog.tables, *(view.name for view in catalog.views)}
     changed_names = {change.name for change in plan.changes if change.action not in ("remove", "configure", "resolve")}
     read_topics = set(catalog.plans())

@@ -1,4 +1,8 @@
-"""The steps for the copies of external topics. Importing this loads all formats."""
+"""The steps of `fluvial apply` for the copies of external topics. Importing this module loads all formats.
+
+A copy is the topic of fluvial that copiers fill from an external topic, its source. After an edit it is kept, or else replaced in
+three steps: `SuspendCopiers`, `DeleteCopy` and `FillCopy`.
+"""
 
 from dataclasses import dataclass
 
@@ -31,14 +35,14 @@ class _RecopyingStep(Step[Run]):
 
 
 class SuspendCopiers(_RecopyingStep):
-    """See `Recopying.suspend`."""
+    """Flags the copy as being replaced, and waits until all copiers stand by."""
 
     def run(self, run: Run) -> None:
         self._open(run).suspend()
 
 
 class DeleteCopy(_RecopyingStep):
-    """See `Recopying.delete`."""
+    """Deletes the topic of the previous copy and its dead letters, and registers the new schema."""
 
     def run(self, run: Run) -> None:
         self._open(run).delete()

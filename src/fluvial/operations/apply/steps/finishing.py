@@ -1,4 +1,9 @@
-"""The steps that wait for the new rows, and remove the old ones. If no services are running, this process does their work."""
+"""The last steps of `fluvial apply`: they wait for the new rows, replace the old ones, and clean up.
+
+If no services are running, this process does their work. Each step gets the `Run`, which has the settings, the declarations and
+the deployment record. While an edited view catches up, its previous version goes on, and the new rows are "held": they do not
+reach Cassandra yet. Saved rows are "optional" if they only speed up scans, because the view's events do not expire.
+"""
 
 import asyncio
 from collections.abc import Collection, Sequence
@@ -29,7 +34,10 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 
 @dataclass(frozen=True)
 class WaitForWorkers(Step[Run]):
-    """Returns when the rebuilds have caught up; see `Services.wait_for_workers`."""
+    """Returns when the workers have caught up with the rebuilt tables and views.
+
+    If ``written_views`` names any views, only their tables get the marks that make views refresh; otherwise all tables do.
+    """
 
     rebuilt: Rebuilt
     written_views: Sequence[str]
@@ -172,7 +180,10 @@ class CheckSavedRows(Step[Run]):
 
 @dataclass(frozen=True)
 class ResolveRemovedAlerts(Step[Run]):
-    """Resolves the alerts of removed rules. It looks again, because rules may have fired between the plan and their end."""
+    """Resolves the alerts of removed rules.
+
+    It searches them again, because rules may have fired between the plan and their end.
+    """
 
     actions: Collection[str]
 
@@ -186,7 +197,7 @@ class ResolveRemovedAlerts(Step[Run]):
 
 
 class CleanUp(Step[Run]):
-    """Deletes unused seeds, topics and lists. Each run does so, in case another was interrupted."""
+    """Deletes unused seeds, topics and table lists. Each run does so, in case another was interrupted."""
 
     def run(self, run: Run) -> None:
         settings = run.settings

@@ -1,7 +1,11 @@
 """Publishes the rows in which an edited view differs from the version that it replaces.
 
 While it catches up, the new version holds its rows back. At a mark in the log, the old version stops publishing and the new one
-begins; see `Switchover`. This module compares the held rows with the published ones, and publishes only the difference.
+begins: that is the "switchover". `fluvial apply` then reads the held rows from the checkpoints, compares them with the published
+ones, and publishes only the difference.
+
+An "entry" is the cells of a row with its version and a digest of its primary key. An `EntryMerge` sorts entries on disk by that
+digest, and finds those of `add_table_rows` that `add` has no match for.
 """
 
 import asyncio
@@ -103,7 +107,7 @@ def _without_cells(entries: pa.Table) -> pa.Table:
 
 @contextmanager
 def open_differences(settings: Settings, layout: ViewLayout) -> Iterator[RowDifferences]:
-    """Provide an empty comparison; raises like `open_merge`."""
+    """Provide an empty comparison on the local disk. It passes on the errors of `open_merge`."""
     with open_merge(settings) as by_key, open_merge(settings) as by_cells:
         yield RowDifferences(layout, by_key, by_cells)
 
@@ -122,7 +126,7 @@ async def publish_switchover_marks(run: Run, views: Sequence[PlannedView]) -> No
 
 
 def list_ended_views(run: Run, views: Sequence[PlannedView]) -> set[str]:
-    """Return the views of whose previous versions no worker can publish another change. Blocking."""
+    """Return the views whose previous versions have ended, so that no worker can publish another change of these. Blocking."""
     deployed = read_deployed(run.settings, {topic for view in views for topic in view.topics.values()})
 
     def has_ended_in(view: PlannedView, topic: str) -> bool:
@@ -141,7 +145,7 @@ def list_ended_views(run: Run, views: Sequence[PlannedView]) -> set[str]:
 
 
 class HeldRows:
-    """The rows that the new version of one view had at its marks.
+    """The rows that the new version of one view had at its switchover marks.
 
     Its methods block, and raise a `FluvialError` if a server or the disk fails.
     """

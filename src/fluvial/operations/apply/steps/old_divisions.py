@@ -1,4 +1,7 @@
-"""Deletes what finished and abandoned resizes have left. It would take space, and keep ids that are erased later."""
+"""Deletes the topics, checkpoints and consumer groups of divisions that finished or abandoned resizes have left behind.
+
+They would take space, and keep ids that are erased later. Each `fluvial apply` does this when it cleans up.
+"""
 
 import logging
 from collections.abc import Collection
@@ -36,7 +39,7 @@ def delete_other_divisions(settings: Settings, catalog: Catalog) -> None:
         for place, manifest in manifests.items()
         if select_sql_components(manifest.values) and manifest.values.get(DIVISION, 0) != deployment.division.number
     }
-    # Without the record, the checkpoints of a later division may be the only state.
+    # If the deployment record is lost, the checkpoints of a later division may be the only state.
     outdated = {
         place: number for place, number in outdated.items() if place.is_seed or number < deployment.division.number
     }
@@ -57,7 +60,7 @@ def delete_division_topics(settings: Settings, catalog: Catalog, numbers: Collec
     ]
     internal_topics = {topic for one in versions for topic in one.plans(names)} - catalog.event_topics.keys()
     counts = admin.find_partition_counts(internal_topics)
-    # All worker groups share it.
+    # All worker groups share the shuffle topic of division 0.
     first_shuffle = catalog.with_division(Division()).shuffle_topic
     if first_shuffle in counts and _has_other_readers(settings, admin, first_shuffle, counts[first_shuffle]):
         del counts[first_shuffle]
@@ -65,7 +68,10 @@ def delete_division_topics(settings: Settings, catalog: Catalog, numbers: Collec
 
 
 def delete_router_groups(settings: Settings, catalog: Catalog, numbers: Collection[int]) -> None:
-    """Kafka's tools would show a growing lag for them, and other worker groups would keep old records for them."""
+    """Delete the consumer groups of the routers of some divisions.
+
+    Kafka's tools would show a growing lag for them, and other worker groups would keep old records for them.
+    """
     versions = (catalog.with_division(Division(number, 1)) for number in numbers)
     if groups := [router_group(settings, table) for one in versions for table in one.routed_tables.values()]:
         with Housekeeping(log, "the consumer groups of the previous routers stay").attempt():

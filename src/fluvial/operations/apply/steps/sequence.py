@@ -1,4 +1,9 @@
-"""Derives the steps of a plan. Those of a resize follow them; see `resize.planning`."""
+"""Puts the steps of `fluvial apply` in order, given the changes of a plan. `resize.planning` appends those of a resize.
+
+The start stores the seeds, pauses the affected views, alters topics and tables, and instructs the services. The finish waits for
+the workers, replaces the old rows, and cleans up. A rebuild has the status "paused" until the services are instructed, and then
+"log" while they catch up. A "copy" is fluvial's copy of an external topic.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -104,6 +109,7 @@ class _Sequence:
         return select_rebuilt(self._settings, self._catalog, self._deployment, *statuses)
 
     def _store_rows(self) -> Steps:
+        """Yield the steps that refill Cassandra tables, store seeds and keep copies, before anything is discarded."""
         plan = self._plan
         if plan.rows.refills:
             yield starting.RefillTables(plan.rows.refills)
@@ -117,6 +123,7 @@ class _Sequence:
             yield from map(KeepCopy, kept_copies)
 
     def _alter(self, paused: Rebuilt) -> Steps:
+        """Yield the steps that pause the services, and then change topics, schemas and tables."""
         plan = self._plan
         names = [view.name for view in paused.views]
         rewritten_topics = [
@@ -146,6 +153,7 @@ class _Sequence:
         return [[kind(*copy) for copy in self._new_copies] for kind in (SuspendCopiers, DeleteCopy, FillCopy)]
 
     def _replace_rows(self, rebuilt: Rebuilt) -> Steps:
+        """Yield the steps that wait for the new rows, and put them in the place of the old ones."""
         # After a loss, all tables need marks.
         needs_all_tables = rebuilt.tables or self._plan.rows.refills
         yield finishing.WaitForWorkers(rebuilt, [] if needs_all_tables else [view.name for view in rebuilt.views])

@@ -1,4 +1,8 @@
-"""The steps that give the services their new instructions, and that store what they begin with."""
+"""The first steps of `fluvial apply`: they store what rebuilds begin with, and give the services their new instructions.
+
+Each step gets the `Run`, which has the settings, the declarations and the planned deployment record. To "announce" that record is
+to store it as a new revision, which the services follow.
+"""
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
@@ -38,7 +42,7 @@ class RefillTables(Step[Run]):
 
 @dataclass(frozen=True)
 class ConfirmRefills(Step[Run]):
-    """Ends the losses of tables whose rebuilds are recorded by now."""
+    """Removes the note that a Cassandra table has lost rows, now that the rebuild which completes it is recorded."""
 
     refills: Sequence[Refill]
 
@@ -48,7 +52,10 @@ class ConfirmRefills(Step[Run]):
 
 @dataclass(frozen=True)
 class ResetRetentions(Step[Run]):
-    """Ends a mistaken retention before the seeds are made. Its marks after their offsets would remove the rows again."""
+    """Gives restored tables their longer retentions back, before the seeds are made.
+
+    Otherwise workers would write further expiry marks after the offsets of the seeds, and these would remove the rows again.
+    """
 
     retentions_ms: Mapping[str, int]
 
@@ -77,7 +84,7 @@ class StoreSeeds(Step[Run]):
 
 
 class PauseServices(Step[Run]):
-    """Returns when no service works on what is paused or removed any more, apart from live previous views."""
+    """Returns when no service works on what is paused or removed any more, apart from previous versions that may go on."""
 
     def run(self, run: Run) -> None:
         settings = run.settings
@@ -109,7 +116,7 @@ class PublishContinuedRows(Step[Run]):
 
 @dataclass(frozen=True)
 class InstructServices(Step[Run]):
-    """Lets them follow the new declarations, and begin the paused rebuilds with some names."""
+    """Lets the services follow the new declarations, and begin the paused rebuilds in ``names``."""
 
     names: Sequence[str]
 
@@ -128,7 +135,7 @@ class InstructServices(Step[Run]):
 
 
 class NoteLastErasure(Step[Run]):
-    """Tells a store that may be new which erasures its rows have had."""
+    """Writes the newest erasure number into a storage that may be new, so that it says which erasures its rows have had."""
 
     def run(self, run: Run) -> None:
         spread_erasure_number(run.settings)
@@ -156,7 +163,10 @@ class IndexBuckets(Step[Run]):
 
 @dataclass(frozen=True)
 class RecordDeclarations(Step[Run]):
-    """Lets gateways follow the declarations, and stores the schemas for snapshots. From here on, no options are needed."""
+    """Lets gateways follow the declarations, and stores the schemas for snapshots.
+
+    From here on, a plain `fluvial apply` can finish the operation.
+    """
 
     unchanged_views: Collection[str]
 

@@ -3,6 +3,10 @@
 A frozen state has what the first stateful node over a table has computed from the expired events. If the edit changes that
 node, its new columns are expressed in terms of the stored ones. A column for which that is impossible lacks these events.
 `seeding.adapted_states` carries the result out.
+
+A state holds either events or totals. A "value" is one of its stored columns, and its "meaning" is a text that says how it
+follows from the table's fields, so that equal values of two nodes can be matched. A "unit" is a set of values that must cover the
+same events. A `Lack` says that a column misses the events before some time; it is "new" if this edit causes it.
 """
 
 import re
@@ -30,7 +34,7 @@ from fluvial.stream_apps.plan.views.own_counts import shares_counts
 from fluvial.stream_apps.plan.views.rules.running_values import find_row_number, list_carried_columns
 
 _STORED = "__stored"
-# The numbers of the stored values with one meaning, by what they lack.
+# The stored values that could fill one column of the new node: their indexes, by what they lack.
 _Offers = Mapping[Lack | None, int]
 
 

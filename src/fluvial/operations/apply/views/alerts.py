@@ -1,4 +1,8 @@
-"""Hands the active alerts of a rebuilt view to its workers, so that they only publish the difference."""
+"""Hands the active alerts of a rebuilt view to its workers, so that they only publish the difference.
+
+Otherwise the new version would fire every alert again, and never resolve those that no longer hold. `fluvial apply` reads the
+alerts from Cassandra, and writes them as marks into the view's shuffle topic.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -21,7 +25,7 @@ from fluvial.stream_apps.views.messages.marks import AlertMark
 from fluvial.stream_apps.views.runtime.alerts import Alert
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 
-# So many fit into a record, even with the longest keys.
+# This many alerts fit into a record, even with the longest keys.
 ALERTS_PER_MARK = 100
 
 

@@ -1,4 +1,8 @@
-"""Compares one declared view with its deployed state and its Cassandra table."""
+"""Compares one declared view with its deployed state and its Cassandra table.
+
+The planner of `fluvial apply` uses the result to decide whether the view is new, unchanged or rebuilt, and in which generation.
+"Its table" always means the Cassandra table. A rebuild is "held" while that table keeps the previous rows.
+"""
 
 from fluvial.base.transport.deployment import PRESENT_STATE
 from fluvial.deployment.changes.compare import (
@@ -28,9 +32,9 @@ class ViewComparison:
         view: the view as it is declared.
         last: the record of its last rebuild.
         table: what must be done to its Cassandra table.
-        table_of_frozen_rows: the same change as its frozen rows experience it. These can be converted or restored.
+        table_of_frozen_rows: the same change as far as it affects the frozen rows, which can be converted or restored.
         edit: how its columns differ from the stored ones; None if its table has no rows to convert.
-        lost_table: what happens first if Cassandra has lost its rows.
+        lost_table: the refill that comes first if Cassandra has lost its rows; otherwise None.
         has_state: whether workers have computed it, or a rebuild of it has begun.
         has_foreign_table: whether a Cassandra table with its name belongs to something else.
         has_restored_rows: whether its frozen rows return to those of a snapshot.

@@ -2,6 +2,9 @@
 
 That is quicker than computing it, and keeps the results of expired events. It needs the records that its tables have got since
 the snapshot. `unchanged_views` answers the same question for the checkpoints of the workers.
+
+The functions here compare the tables as the snapshot has them (the "loaded" or "replayed" partitions) with the tables after the
+restore. If events have expired in between, the view must read the log, because neither state has these events.
 """
 
 import copy

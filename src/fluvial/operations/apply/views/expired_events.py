@@ -2,6 +2,10 @@
 
 When events expire, the first stateful node over their table keeps what it has computed from them, as a frozen state. A new node
 can take the state of any view that has all it needs. A state that lacks some of its columns must be the view's own.
+
+A "component" is the state of one table or view in a checkpoint, and a "source" is one frozen state in a component. A table's
+partition is "overtaken" if the replay of a snapshot or checkpoint has got further than its stored rows. A "continued" node is one
+that begins with a frozen state.
 """
 
 from collections.abc import Iterator, Mapping
@@ -45,7 +49,7 @@ class FrozenSource:
         complete_from: the time in µs from which it has all time buckets; None if it has dropped none.
         began_late: whether its view began after events had expired, and so lacks these.
         stored_digest: the digest of the node that has made it.
-        is_overtaken: whether a replay has continued its table. The state then follows with `OvertakenPartition.removals`.
+        is_overtaken: whether a replay has continued its table. The state then gets the expiries and erasures of that replay.
         stored: what its values mean, if the checkpoint says so.
         adaptation: how it fits the new node. It is None if the state is of an equal node, and lacks no column.
     """
@@ -193,6 +197,10 @@ class ExpiredEvents:
         return replace(source, adaptation=adaptation, complete_from=adaptation.complete_from)
 
     def _can_load(self, source: FrozenSource) -> bool:
+        """Return whether to use a state.
+
+        Its files are only checked if the user accepts losses; otherwise a lost one is an error.
+        """
         return not self._recipe.accepts_losses or self._load_intact(source) is not None
 
     @cached_property

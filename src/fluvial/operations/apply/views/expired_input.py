@@ -3,6 +3,9 @@
 Three things stand in for these events. The view's first stateful nodes begin with frozen states, which `expired_events` finds.
 Its scans of other views begin with the old rows in their Cassandra tables. And its own old rows that follow from neither stay
 in Cassandra as they are: these are its frozen rows. Whatever is still missing is a loss that the plan shows.
+
+"Bounds" give, by time column, the time in µs from which a node has all its rows; None means that it lacks none. A `Lack` says
+that a column misses the events before some time. Rows are "settled" if no future event can change them any more.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -65,7 +68,7 @@ class ExpiredInput:
     whose running state it shares.
 
     Attributes:
-        frozen_rows: the rows that it does not compute.
+        frozen_rows: the rows that it does not compute, as a time column and a limit.
         lacks_events: whether the computed rows may lack expired events in all columns.
         lacks: otherwise, the events that single columns of these rows lack, by the name of the column.
         cutoffs: the rows that it takes from the table of each scanned view which it computes again, by the name of that view.
@@ -232,7 +235,7 @@ class ExpiredInput:
 
     @cached_property
     def _reached_rows(self) -> FrozenRows | None:
-        """A description of the rows that can have expired events, if a time tells them from the others."""
+        """The rows to which expired events may have contributed, if a time tells them from the others."""
         completeness = Completeness(self._view, self._horizons, {}, self._clock_ms)
         return name_old_rows(self._view, completeness.bounds[self._view.nodes[-1]] or {})
 

@@ -2,6 +2,9 @@
 
 The user must accept each such gap once. The rebuild records it as an `AcceptedLoss`, and later rebuilds inherit that record until
 the user declares the gap repaired.
+
+A gap has one of three kinds. Kafka has "deleted" records before the table had stored them, or has "lost" them with a topic, or
+the records of a key are "split" among partitions. The kind "former" notes what the rows from before the rebuild lack.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence

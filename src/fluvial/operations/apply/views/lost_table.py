@@ -1,6 +1,7 @@
 """What `fluvial apply` does for a view whose events expire, if Cassandra has lost its rows.
 
-A *refill* writes the table from the view's history, before anything else. If that is complete, the view needs no rebuild.
+A *refill* writes the Cassandra table from the view's history, which is its saved rows and its result topic, before anything else.
+If that is complete, the view needs no rebuild.
 """
 
 from collections.abc import Sequence
@@ -40,7 +41,7 @@ class LostTable:
             _require_own_storage(settings)
         self._gap = history.gap or next((loss.reason for loss in losses if loss.topic == view.result_topic), "")
         self.reason = next(loss.reason for loss in losses if loss.is_of_table)
-        # Then it has all rows that were written, and only lacks later changes.
+        # If so, the table has all rows that were written, and only lacks later changes.
         self._is_only_behind = all(loss.kind == "rows unwritten" for loss in losses)
         has_layout = history.saved.layout == view.layout
         # After an accepted loss, a backup of Cassandra may have brought back just what the history lacks.
@@ -68,7 +69,10 @@ class LostTable:
         return Change(self.refill.view, "restore", self.refill.generation, (self.reason,), effects, losses=losses)
 
     def list_losses(self, frozen: FrozenRows | None) -> dict[str, str]:
-        """Return what the refill deletes, or what a rebuild with frozen rows lacks, in the form of `ExpiredInput.list_losses`."""
+        """Return what the refill deletes, or what a rebuild with frozen rows lacks.
+
+        Each loss maps to what the user must do about it. If that is empty, a confirmation suffices.
+        """
         if self._unknown_rows:
             cause = "a backup of Cassandra brings back rows that the view has deleted since"
             return {f"the rows that only its Cassandra table has ({self._unknown_rows:,}): {cause}": ""}

@@ -124,7 +124,7 @@ class ViewPlanner:
         histories: ViewHistories,
         shared_names: Collection[str],
     ) -> tuple[Rebuild, Change]:
-        """Return the view's rebuild, and the description of that. It shares the running views in ``shared_names``."""
+        """Return the view's rebuild, and its description. It shares the running views in ``shared_names``."""
         planner = RebuildPlanner(self.comparison, tables, damage, reasons)
         if self.continuation is None:
             rebuild, change = planner.plan_computed(self._obstacle, histories, shared_names)

@@ -2,6 +2,9 @@
 
 A view either computes its rows from the stored tables, or continues a stored state. Both ways can lose something. Each loss is
 listed, and some also have a need, which makes `fluvial apply` refuse the plan unless the user passes ``--incomplete``.
+
+A `Rebuild` is the record, and a `Change` the description. A rebuild normally publishes all rows in a new generation. After a
+plain edit it gets a `KeptGeneration` instead, and only publishes the rows that differ.
 """
 
 from collections.abc import Collection, Iterator, Sequence

@@ -1,6 +1,10 @@
-"""Writes the history of a view into its table. All functions block, and raise `FluvialError`.
+"""Writes the rows of a view again that its Cassandra table has lost, without computing them: a refill.
 
-Rows keep their versions, so workers and sinks may run meanwhile. They bypass Kafka, whose other readers have lost nothing.
+The rows come from the view's "history", which is its saved rows in the storage and the later records of its result topic. They
+keep their versions, so workers and sinks may run meanwhile. They bypass Kafka, whose other readers have lost nothing.
+
+An "entry" is the cells of a row with its version. A refill is "exact" if the history is complete, and then also deletes the
+"unknown" rows, which only the table has. All functions block, and raise `FluvialError`.
 """
 
 import asyncio
@@ -59,7 +63,7 @@ def refill_tables(settings: Settings, catalog: Catalog, refills: Sequence[Refill
 
 
 def confirm_refills(settings: Settings, refills: Sequence[Refill]) -> None:
-    """End the losses of tables. Whatever they still lack must be in the record of the deployment by now."""
+    """Let the refilled tables no longer count as lost. Whatever they still lack must be in the deployment record by now."""
     with cassandra_errors(), connected(settings.cassandra, "write") as session:
         for refill in refills:
             end_refill(session, settings.cassandra.keyspace, refill.view)

@@ -81,7 +81,7 @@ class RemovedAlerts:
         self._write([*resolutions, *(alert for alert in alerts if alert["state"] != FIRING)])
 
     def _find_unresolved(self) -> list[Alert]:
-        """Return the newest state of each."""
+        """Return the newest state of each alert of a removed rule that still fires in Kafka or in Cassandra."""
         if not self._rows.has_table(TABLE):
             return []
         unwritten: dict[_Identity, Alert] = {}
@@ -143,7 +143,7 @@ def _compute_version(alert: Alert) -> int:
 
 
 def _as_resolved(alert: Alert, resolved_at: int) -> Alert:
-    """Return the next version, and no higher one: whatever the rule publishes if it is declared again must replace it."""
+    """Return an alert as resolved, with the next version. A rule that is declared again must be able to replace it."""
     version = _compute_version(alert) + 1
     origin = {"generation": generation_of(version), "source_offset": offset_of(version)}
     return {**alert, **origin, "state": "resolved", "resolved_at": resolved_at}

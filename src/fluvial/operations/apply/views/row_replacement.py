@@ -1,4 +1,9 @@
-"""Decides how the new rows of an edited view replace its old ones: in which generation, and whether they overwrite them."""
+"""Decides how the new rows of an edited view replace its old ones: in which generation, and whether they overwrite them.
+
+If the view keeps its generation, `fluvial apply` only publishes the rows that differ. Their versions then begin at a "version
+base", which lies above every offset that the previous version of the view can still reach. If new rows do not overwrite the old
+ones, the Cassandra table has both for a while, and readers must be blocked.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -15,7 +20,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import ID_KEY
 
-# The previous version may read so many further records in a partition before it ends.
+# The previous version may read this many further records in a partition before it ends.
 MAX_FURTHER_RECORDS = 1 << 32
 # Offsets and resizes keep the other half of the versions in a generation.
 MAX_VERSION_BASE = MAX_OFFSET // 2

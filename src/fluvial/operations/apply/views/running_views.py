@@ -1,8 +1,9 @@
 """Decides which running views a new or rebuilt reader continues, instead of computing them again.
 
-Planning and seeding both use it. The reader gets a copy of each such view from the checkpoints, and gives that up when it has
-caught up. Until then, the copy sends shuffled records under the name of its original. So it must do exactly what the original
-does, and any doubt is an obstacle.
+A reader is a view that reads other views, and its "parts" are the plans of these and its own. Planning and seeding both use this
+module. The reader gets a copy of each such view from the checkpoints, and gives that up when it has caught up. Until then, the
+copy sends shuffled records under the name of its original. So it must do exactly what the original does, and any doubt is an
+obstacle.
 """
 
 from collections import defaultdict
@@ -37,7 +38,10 @@ _Runners = dict[PartitionId, dict[str, Arrays]]
 
 
 class Start(NamedTuple):
-    """Where the new views begin in a partition. It has no ``table`` in the shuffle topic, or before its first checkpoint."""
+    """The offset at which the new views begin in a partition, and the state of the ``table`` at that offset.
+
+    ``table`` is None in the shuffle topic, and before the partition's first checkpoint.
+    """
 
     offset: int
     table: Arrays | None = None

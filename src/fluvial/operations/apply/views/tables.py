@@ -2,6 +2,10 @@
 
 A table is rebuilt if its rows must be converted or moved, or if its log has been lost or replaced. The rebuild keeps the stored
 rows, and reads the log or the archive again only where that adds something. All views of the table are rebuilt with it.
+
+The "fate" of the log is "same", "truncated", "recreated", or "copied" again from an external topic. A `TableRecipe` says what the
+rebuild does with the rows, and `TableInputs` has the stored rows and the records that it uses. With a router, the table has two
+logs: its own topic, the "origin", and its task topic. The "snapshots" of a deployed table are its states in the checkpoints.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -186,7 +190,7 @@ class TablePlanner:
         return losses
 
     def list_required_columns(self) -> list[str]:
-        """Return its entry in `DeploymentRecord.required_columns` after the change."""
+        """Return the columns that an edit has made NOT NULL, for the deployment record after the change."""
         names = {*self._deployment.required_columns.get(self._table.name, ()), *self._newly_required_names}
         return sorted(
             one.name for one in self._table.columns if not one.is_nullable and not names.isdisjoint(one.names)
@@ -227,7 +231,7 @@ class TablePlanner:
         return [AcceptedLoss("deleted", self._topic, lack) for lack in self._inputs.find_lacks(view).describe(())]
 
     def is_intact_for(self, views: Sequence[PlannedView]) -> bool:
-        """Return whether workers just continue it, and some views begin with its rows rather than their own."""
+        """Return whether workers just continue it, and all the ``views`` begin with its rows rather than with private copies."""
         return not self._is_recorded() and not any(map(self._inputs.choose_forks, views))
 
     def plan_seeds(self, views: Sequence[PlannedView], continued_topics: Collection[str]) -> TableSeeds | None:
@@ -451,6 +455,7 @@ class TablePlanner:
 
     @property
     def _keeps_rows(self) -> bool:
+        """Whether the rebuild begins with the stored rows. After a new copy, only if these have more, and can be recognised."""
         if self._new_copy is None:
             return True
         return self._has_more_than_copy and bool(self._table.identity or self._table.primary_key)

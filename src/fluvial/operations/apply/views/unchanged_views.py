@@ -1,6 +1,7 @@
 """Decides whether an unchanged view can continue its present state, instead of computing that again without expired events.
 
-A view in which only the names of columns change counts as unchanged.
+`fluvial apply` asks this when a view must be rebuilt, for example with its table. The present state is that in the workers'
+checkpoints. Each obstacle is a text for the plan. A view in which only the names of columns change counts as unchanged.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,9 +1,11 @@
-"""Audits a view: DuckDB runs its own text over its input, and the result is compared with its table.
+"""Audits a view: DuckDB runs the view's query over its input, and the result is compared with its Cassandra table.
 
 The input is the log while that is whole, which also checks how workers deduplicate. Afterwards it is the stored table.
 
-Events may keep arriving. The audit notes the ends of the log, and waits until the table has all that follows from them. A group
-of rows is then only left out if later events change it, or if the view publishes it again meanwhile.
+Events may keep arriving. The audit notes the ends of the log, and waits until the table has all that follows from them. A "group"
+is the rows with one key and time. It is only left out if later events change it, or if the view publishes it again meanwhile.
+
+A "doubt" is a reason why differences need not be errors, such as workers that are behind.
 """
 
 import asyncio
@@ -89,7 +91,7 @@ class ViewAuditor:
         self._frozen_rows: FrozenRows | None = None
 
     def audit(self) -> AuditedView:
-        """Return the result."""
+        """Compare the rows. If some are wrong, compare again with the stored rows of tables that may differ from their logs."""
         audited = self._audit_inputs()
         if not audited.problems:
             return audited
@@ -98,7 +100,7 @@ class ViewAuditor:
         return self._audit_inputs() if names or self._merged_names else audited
 
     def _may_differ_from_log(self, name: str) -> bool:
-        """Return whether a table can be right although it is not what the records that are not erased amount to."""
+        """Return whether a correct table can have other rows than those that follow from the unerased records of its log."""
         table = self._view.tables[name]
         if self._deployment.table_rebuild(name).has_rewritten_rows:
             return True  # it may have rows from before its topic was replaced
@@ -173,6 +175,7 @@ class ViewAuditor:
         }
 
     def _compare(self, comparison: ViewComparison, session: Any, registry: Registry) -> AuditedView:
+        """Compute the expected rows, read the actual ones, and excuse the differences that later events or ties explain."""
         view = self._view
         manifests = self._checkpoints.poll()
         logs = self._open_logs(registry)

@@ -1,6 +1,7 @@
-"""Compares the rows of a view's table with its `ViewReference`. No server is contacted.
+"""Compares the rows in a view's Cassandra table with the expected ones, for `fluvial audit`. No server is contacted.
 
-A missing and an unexpected row with the same key and time count as one different row.
+The "reference" computes the expected rows, by running the view's query in DuckDB over the records of its tables. A "group" is the
+rows with one key and time. A missing and an unexpected row in the same group count as one different row.
 """
 
 from collections import defaultdict
@@ -25,7 +26,9 @@ EXPIRY_TOLERANCE_MS = 60_000
 
 
 class ViewComparison:
-    """Keeps both sides in a database of `open_database`. Methods raise DuckDB's errors, as for an expression that fails.
+    """Keeps the expected and the actual rows in a DuckDB database.
+
+    Methods raise DuckDB's errors, as for an expression that fails.
 
     The ``reference`` of an earlier comparison in that database still has the records of its tables.
     """
@@ -122,7 +125,7 @@ class ViewComparison:
         self._run(f"DELETE FROM {relation} WHERE {condition}")  # noqa: S608 (no text of users)
 
     def _has_expired(self, now_ms: int) -> str:
-        """Return a condition for the rows of `_select`."""
+        """Return the SQL condition that a row of `_select` is beyond the view's retention at a time."""
         view = self._view
         times = (f"value{number}::{one.type}" for number, one in enumerate(view.columns) if one.name == view.time)
         return write_expired_condition(view.layout, next(times, "NULL"), now_ms)

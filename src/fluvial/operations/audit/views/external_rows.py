@@ -1,11 +1,19 @@
-"""The current rows of an external changing table, as SQL over its records. It shares no code with the workers' tables."""
+"""Writes the SQL by which the audit derives the current rows of an external changing table from its records.
+
+It shares no code with the workers' tables, so that it checks them independently. The records are either plain versions of rows,
+or change data from a database, with snapshots, truncations and columns that a change leaves out as unchanged.
+
+For change data, the records of each key are folded in their order of arrival. ``__old`` is the state so far, and ``__new`` the
+next record. ``place`` and ``ms`` are its position and time in the source database, and ``streamed`` has those of the last change
+before a snapshot. ``arrivals`` lists the records from which the row has its values.
+"""
 
 from fluvial.base.formats.avro.change_fields import CHANGE_KEY, CHANGE_SEQUENCE, CHANGE_TABLE, UNCHANGED
 from fluvial.base.formats.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
 from fluvial.base.formats.quoting import quote_name, quote_text
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 
-# Further columns of the records: their order, and their partition.
+# Further columns of the records: a number that ascends in their order of arrival, and their partition.
 ARRIVAL = "__arrival"
 PARTITION = "__partition"
 

@@ -1,4 +1,8 @@
-"""Reads the records of a view's tables into its `ViewReference`, from the archive and from the log."""
+"""Reads the records of a table from the archive and from Kafka, so that `fluvial audit` can compute views from them.
+
+They go into a `ViewReference`, the DuckDB database in which the audit runs a view's query. Records that workers would refuse, and
+erased or undone ones, are left out, and ``DELETE`` marks are applied.
+"""
 
 import asyncio
 from collections.abc import Mapping

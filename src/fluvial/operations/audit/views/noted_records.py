@@ -1,4 +1,11 @@
-"""What the retry ids and the unstated columns of a log mean, in SQL. It shares no code with the stored tables."""
+"""Writes the SQL by which the audit handles retries and partial rows in the records of a table.
+
+It shares no code with the stored tables, so that it checks them independently. A record can have two notes besides its values: a
+retry id, and a list of the columns that its producer has not stated. A record is a retry of an earlier one with the same id if it
+repeats all that it states, or "extends" that record by values where it has null.
+
+``log`` is the quoted name of the relation with the records, and `ARRIVAL` is the column with their order.
+"""
 
 from fluvial.base.formats.avro.sql_types import TIMESTAMPS, TOMBSTONE
 from fluvial.base.formats.quoting import quote_name, quote_text

@@ -1,4 +1,9 @@
-"""What a view must contain: DuckDB runs its own text over the records of its tables. Neither plan nor operator take part."""
+"""Computes what a view must contain, by letting DuckDB run the view's query over the records of its tables.
+
+Neither the plan nor the workers' code take part, so `fluvial audit` and tests can use the result as a reference. `fluvial
+compare` uses it too. Each table has a "log" with its records, and a SQL view that chooses its current rows among their versions
+and repetitions. `compare_rows` compares two sets of rows, with a tolerance for doubles.
+"""
 
 import math
 from bisect import bisect
@@ -68,7 +73,10 @@ class ViewReference:
         self.define(tables, views)
 
     def define(self, tables: Iterable[SqlTable], views: Iterable[View]) -> None:
-        """Turn to other views. A table keeps its records, and again has the rows that follow from these."""
+        """Define further tables, and replace the views.
+
+        A table keeps its records, and again has the rows that follow from these.
+        """
         for table in tables:
             self._logged_tables[table.name] = table
             self._selects[table.name] = self._select_logged_rows(table)
@@ -114,7 +122,7 @@ class ViewReference:
             self._define_rows(table_name)
 
     def _select_logged_rows(self, table: SqlTable) -> str:
-        """Retries and parts of rows need a slower query."""
+        """Return the query for the current rows of a table. It is slower if records have retry ids or unstated columns."""
         log = _log_of(table.name)
         if table.name in self._names_with_notes and not table.has_external_changes:
             log = f"({select_whole_rows(table, log) if table.primary_key else select_first_attempts(table, log)})"
@@ -145,7 +153,10 @@ class ViewReference:
         return bool(key and self._connection.execute(query).fetchall())
 
     def choose_split_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
-        """Take the rows of `has_split_rows` from a stored table. That may only lack a row if a record deletes it."""
+        """Take the rows whose records are in several partitions from the ``parts`` of a stored table.
+
+        The stored table may only lack such a row if one of its records deletes it.
+        """
         self._drop_stored_rows(table.name)
         logged = self._select_logged_rows(table)
         stored = quote_name(f"__stored_{table.name}")

@@ -9,7 +9,7 @@ KINDS = ("different", "missing", "not expected")
 
 @dataclass(frozen=True, slots=True)
 class ViewDifference:
-    """A row as the ``SELECT`` has it and as the table has it. ``group`` names its key and time."""
+    """A row as the ``SELECT`` has it and as the Cassandra table has it. ``group`` names its key and time."""
 
     group: str
     expected: Mapping[str, Any] | None
@@ -25,10 +25,10 @@ class ViewDifference:
 
 @dataclass(frozen=True, slots=True)
 class AuditedView:
-    """The rows of one view.
+    """The result of auditing the rows of one view.
 
     Attributes:
-        equal: how many are right.
+        equal: how many rows are right.
         counts: how many are not as expected, by `KINDS`.
         differences: the first of these.
         not_compared: how many more differ for a reason that is no error, by that reason.

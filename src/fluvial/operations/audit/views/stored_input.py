@@ -1,4 +1,7 @@
-"""Reads the rows of a stored table into a `ViewReference`, a file at a time."""
+"""Gives `fluvial audit` the stored rows of a table, where the records in Kafka do not suffice to compute its views.
+
+The rows go into a `ViewReference`, the DuckDB database in which the audit runs a view's query, one file at a time.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -17,7 +20,7 @@ from fluvial.stream_apps.views.tables.stored import StoredTable
 
 
 class StoredInput:
-    """Replaces a `TableInput` whose records are gone. Blocking.
+    """Reads the stored rows of a table instead of its records. Blocking.
 
     Its methods raise a `CheckpointError` if the table lacks something that the view reads, and another `FluvialError` if a
     server or a file cannot be read.
@@ -62,7 +65,7 @@ class StoredInput:
 
 
 class SplitRowsInput(StoredInput):
-    """Complements a `TableInput` in which only the router has known the order of some records."""
+    """Reads only the rows whose records are in several partitions, because only the router has known their order."""
 
     def _set_rows(self, reference: ViewReference, parts: Iterator[pa.Table]) -> None:
         reference.choose_split_rows(self._table, parts)
@@ -79,5 +82,5 @@ def scan_table(name: str, partitions: Sequence[StoredTable], report: ReportProgr
 
 
 def _count_read_offsets(partition: TablePartition) -> int:
-    """One pack that is routed in memory can have any number of records."""
+    """Return a sum that grows with each record. It includes the origin's offsets, because one pack can have many records."""
     return partition.next_offset + sum(partition.table.history.origin_offsets)

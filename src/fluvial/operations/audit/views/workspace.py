@@ -14,7 +14,10 @@ from fluvial.stream_apps.plan.views.database import open_database
 
 
 class AuditWorkspace:
-    """Blocking. Its attributes and `read_history` may only be used within `open`."""
+    """A DuckDB database in a temporary folder. Blocking. Its attributes and `read_history` may only be used within `open`.
+
+    ``reference`` has the records of the tables in that ``database``, and runs the queries of views over them.
+    """
 
     database: Any
     reference: ViewReference

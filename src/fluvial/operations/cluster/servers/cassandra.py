@@ -1,4 +1,4 @@
-"""A Cassandra node of a local cluster."""
+"""A Cassandra node of a local cluster: its configuration, its command line, its users, and the check that it is ready."""
 
 import json
 from collections.abc import Mapping
@@ -230,7 +230,7 @@ def ask_cassandra(
 ) -> None:
     """Query one node, and check that it sees ``nodes`` live nodes (including itself) with the same schema.
 
-    Otherwise, if the node through which two others have joined fails too early, those two never find each other.
+    Without this check, if the node through which two others have joined fails too early, those two never find each other.
 
     Raises:
         NotReadyError: the node is not ready.
