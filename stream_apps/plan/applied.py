@@ -1,7 +1,8 @@
-"""The declarations that `fluvial apply` has stored in the deployment topic. Services run these, whatever their files say.
+"""Stores and reads the applied declarations: those that `fluvial apply` has written to the deployment topic.
 
-SQL is stored as text, and topics with their schemas. Python code stays in files,
-so only its digests are stored, with what the planner needs to know of functions.
+Services run the applied declarations, whatever their local files say. SQL is stored as text, and topics with their schemas. The
+code of Python functions is run from files, so the planner only gets a `FunctionOutline` of each: its name, the digest of its
+code, and its types. All this is one JSON document, which is compressed and split over several Kafka records.
 """
 
 import json
@@ -42,10 +43,12 @@ class AppliedDeclarations:
 
     Attributes:
         sql: the texts of its SQL files, including the shipped ones, and those that Python has supplied.
-        topics: those that Python declares, and ``schemas`` their Avro schemas.
-        python_files: their texts by name. Only snapshots need them, so a deployment without a storage has none.
-        is_followed: whether `fluvial apply` has seen all running workers follow them.
-        replaced: until then, the declarations that gateways go on using. A worker would drop the values of a new column.
+        topics: the topics that Python files declare. ``schemas`` has the Avro schema of each.
+        python_files: the text of each Python file, by its name. Only snapshots need the texts, so a deployment without a storage
+            has none.
+        is_followed: whether `fluvial apply` has seen all running workers switch to these declarations.
+        replaced: the previous declarations, which gateways use until ``is_followed`` is true. A worker that has not switched yet
+            would drop the values of a new column.
     """
 
     sql: tuple[SqlSource, ...] = ()
@@ -63,11 +66,11 @@ class AppliedDeclarations:
 
     @property
     def followed(self) -> Self | None:
-        """The newest declarations that no running worker lacks."""
+        """The newest declarations to which all running workers have switched: these, or else the ``replaced`` ones."""
         return self if self.is_followed else self.replaced
 
     def has_same_content(self, other: Self) -> bool:
-        """Compare them without the names of their files, which differ between machines."""
+        """Return whether two sets of declarations are equal, apart from the file names, which differ between machines."""
         return self._summarize() == other._summarize()
 
     def _summarize(self) -> tuple[object, ...]:
@@ -81,7 +84,7 @@ class AppliedDeclarations:
 
 
 def describe_topics(topics: Iterable[Topic], schemas: Iterable[Mapping[str, Any]]) -> set[str]:
-    """Return texts that are equal for declared and stored topics, although JSON turns tuples into lists."""
+    """Return topics and schemas as JSON texts, which compare equal even if storing has turned tuples into lists."""
     return {json.dumps(one, sort_keys=True) for one in (*map(asdict, topics), *schemas)}
 
 
@@ -127,7 +130,7 @@ def list_sql_sources(files: Mapping[str, str]) -> tuple[SqlSource, ...]:
 def read_revision(settings: Settings) -> tuple[DeploymentRecord, AppliedDeclarations | None]:
     """Return the deployment record, and the declarations that belong to it. Blocking; raises like `read_deployment`.
 
-    There are none before the first `fluvial init` or `apply` of this release, and after the loss of the topic.
+    The declarations are None before the first `fluvial init` or `apply` of this release, and after the loss of the topic.
     """
     deployment, values = read_deployment_topic(settings)
     first = DECLARATIONS.parse(values.get(_PART_KEY.format(0), "null"), "the deployment topic")
@@ -143,7 +146,7 @@ def read_revision(settings: Settings) -> tuple[DeploymentRecord, AppliedDeclarat
 
 
 def read_applied(settings: Settings) -> AppliedDeclarations | None:
-    """Return only the declarations of `read_revision`."""
+    """Return the applied declarations, or None if none are stored. Blocking; raises like `read_deployment`."""
     return read_revision(settings)[1]
 
 
@@ -162,7 +165,7 @@ def store_applied(settings: Settings, applied: AppliedDeclarations) -> None:
 
 
 def encode_applied(applied: AppliedDeclarations) -> dict[str, Any]:
-    """Return the JSON values that the deployment topic gets, by key."""
+    """Return the records that store declarations in the deployment topic, as JSON values by record key."""
     packed = b64encode(zlib.compress(json.dumps(asdict(applied)).encode())).decode()
     texts = list(map("".join, batched(packed, PART_CHARACTERS, strict=False)))
     header = DECLARATIONS.add_version({"parts": len(texts)})

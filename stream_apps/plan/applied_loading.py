@@ -1,7 +1,14 @@
-"""Plans the applied declarations, together with the Python files of this machine. The functions block.
+"""Builds a `Catalog` from the declarations that `fluvial apply` has stored, and the Python files of this machine.
 
-A function that these files lack, or have in another version, gets a stand-in with its name and types. So each view keeps its
-deployed plan, and `Catalog.unavailable` names those that this process cannot compute.
+The stored declarations are called applied, and those that the next `fluvial apply` would store are called proposed. The functions
+here block, because they read Kafka or files.
+
+The applied declarations name Python functions, whose code must come from local files. A function that the files lack, or have in
+another version, is replaced by a `MissingFunction` with its name and types. So each view keeps its deployed plan, and
+`Catalog.unavailable` names the views that this process cannot compute.
+
+To translate declarations means to turn their Python pipelines into SQL. Generated SQL is written by the upgrade that converts the
+pipelines of an earlier release, and is in no file of the user.
 """
 
 import logging
@@ -40,14 +47,14 @@ log = logging.getLogger(__name__)
 
 
 def load_applied_catalog(settings: Settings) -> Catalog:
-    """Return the graph of what is deployed; see `read_applied_declarations`. Raises like `load_catalog`."""
+    """Return the catalog of the applied declarations. Raises `SettingsError`, `PipelineError` or `SchemaError`."""
     return plan_declarations(settings, read_applied_declarations(settings))
 
 
 def read_applied_declarations(settings: Settings) -> Declared:
     """Return what is deployed, without planning it.
 
-    The files stand in for it while nothing is stored, and while Kafka is down: readers of views only need Cassandra.
+    The local files are used instead while nothing is stored, and while Kafka is down: readers of views only need Cassandra.
     """
     try:
         if not accepts_connections(settings.kafka):
@@ -87,7 +94,7 @@ def read_proposed_declarations(settings: Settings) -> Declared:
 
 
 def load_proposed_catalog(settings: Settings) -> Catalog:
-    """Return the graph of `read_proposed_declarations`, with any SQL of an upgrade. Raises like `load_catalog`."""
+    """Return the catalog that `fluvial apply` would deploy, with any generated SQL. Raises like `load_catalog`."""
     declared = read_proposed_declarations(settings)
     if accepts_connections(settings.kafka):
         applied = read_applied(settings)
@@ -102,7 +109,7 @@ def with_generated_sql(declared: Declared, sources: Sequence[SqlSource]) -> Decl
 
 
 def with_sql(declared: Declared, sources: Sequence[SqlSource]) -> Declared:
-    """Return some declarations and the statements of further texts."""
+    """Return the declarations together with those that are parsed from further SQL texts."""
     return replace(declared, declarations=(*declared.declarations, *map(parse_sql, sources)))
 
 
@@ -141,9 +148,10 @@ def _translate_files(applied: AppliedDeclarations, local: Sequence[Declaration])
 
 
 def adopt_applied(settings: Settings, catalog: Catalog, applied: AppliedDeclarations | None) -> Catalog:
-    """Return a catalog with the SQL and the functions of some applied declarations; itself if it has these, or there are none.
+    """Return a catalog of the applied declarations, with the Python functions that ``catalog`` has loaded.
 
-    Python files are not executed again. Raises like `load_catalog`.
+    The result is ``catalog`` itself if that already matches, or if ``applied`` is None. Python files are not executed again.
+    Raises like `load_catalog`.
     """
     if applied is None:
         return catalog
@@ -175,7 +183,7 @@ def _combine(applied: AppliedDeclarations, local: Sequence[Declaration]) -> Decl
 
 
 def _has_applied_text(applied: AppliedDeclarations, path: Path) -> bool:
-    """A machine needs no SQL files, even if its settings name some."""
+    """Return whether a SQL file is applied or absent. A machine needs no SQL files, even if its settings name some."""
     try:
         return not path.exists() or read_sql_file(str(path)).lines in [source.lines for source in applied.sql]
     except FluvialError:

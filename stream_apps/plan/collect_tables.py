@@ -1,7 +1,9 @@
-"""Give each table that is declared in SQL its topic, and each declared topic its table. Check the names of views too.
+"""The planner's first pass: gives each SQL table its topic, and each topic that Python declares its table.
 
 Input:  CREATE TABLE readings …, with the topic prefix "team-"
 Output: graph.tables["readings"], and "team-readings" in graph.event_topics and graph.schemas
+
+The pass also checks that the names of all tables and views are valid and unique. ``graph`` is the unfinished catalog.
 """
 
 from dataclasses import replace
@@ -20,7 +22,7 @@ _SYSTEM_TABLES = ("alerts", "replays", "schema_migrations", "series", "series_ca
 
 
 def collect_tables(graph: GraphDraft) -> None:
-    """Fill ``tables``, and add their topics and schemas."""
+    """Add all tables to the draft, with their topics and Avro schemas. Raises `PipelineError` or `SchemaError`."""
     tables = [table for declaration in graph.declarations for table in declaration.tables]
     views = [view for declaration in graph.declarations for view in declaration.views]
     _check_names([*tables, *views])
@@ -69,6 +71,7 @@ def _check_names(statements: list[SqlTable | View]) -> None:
 
 
 def _claim_name(statement: SqlTable | View, owners: dict[str, str]) -> None:
+    """Refuse a reserved or repeated name. ``owners`` describes the statement that has each name so far, and is updated."""
     check_topic_name(statement.name, statement.location)
     if isinstance(statement, View) and statement.name.lower() in _SYSTEM_TABLES:
         statement.location.refuse(f"{statement.name} is a table of fluvial itself", "rename the view")

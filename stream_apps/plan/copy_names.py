@@ -1,4 +1,8 @@
-"""The names of what belongs to the copy of an external topic. Each follows from the full name of the event topic."""
+"""The names of the topics and the consumer group that a copier uses.
+
+A copier is the service that copies a source, which is a topic of another system, into the topic of a table. The argument
+``topic`` is always the full name of that table's topic.
+"""
 
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, SOURCE_SUFFIX
@@ -12,7 +16,7 @@ def position_topic(topic: str) -> str:
 
 
 def letter_topic(topic: str) -> str:
-    """Return the topic with the records of the source that do not fit."""
+    """Return the dead-letter topic for the records of the source that the copier cannot convert."""
     return topic + SOURCE_SUFFIX + DEAD_LETTER_SUFFIX
 
 

@@ -1,4 +1,4 @@
-"""The CQL types of the fields of Avro schemas."""
+"""Maps the Avro type of a field to the CQL type of the Cassandra column that stores it."""
 
 from collections.abc import Mapping
 from typing import Any

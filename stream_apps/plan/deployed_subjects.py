@@ -1,4 +1,8 @@
-"""Asks the schema registry what is deployed, while declarations are loaded."""
+"""Asks the schema registry which subjects exist, while declarations are loaded.
+
+A subject is the name under which the registry keeps the schemas of a topic. `shipped_need` concludes from the subjects of result
+topics whether a built-in application is deployed.
+"""
 
 from collections.abc import Callable
 
@@ -10,7 +14,7 @@ HasSubject = Callable[[str], bool | None]
 
 
 class DeployedSubjects:
-    """The answers for one catalog. Once the registry has failed, it is not waited for again."""
+    """Caches the registry's answers while one catalog is loaded. After a failure, it does not ask the registry again."""
 
     def __init__(self, settings: RegistrySettings) -> None:
         self._settings = settings
@@ -18,7 +22,7 @@ class DeployedSubjects:
         self._has_failed = False
 
     def has_subject(self, subject: str) -> bool | None:
-        """See `HasSubject`."""
+        """Return whether the registry has a subject; None if the registry does not answer."""
         from fluvial.base.transport.registry import open_registry  # slow to import
 
         if subject not in self._answers and not self._has_failed:

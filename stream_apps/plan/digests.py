@@ -1,4 +1,8 @@
-"""Digests, by which a checkpoint says which declaration its state belongs to."""
+"""Digests, by which a checkpoint says which declaration its state belongs to.
+
+A digest is a short hash. The operators of tables and views compare their `Fingerprint` with the digest in a checkpoint before
+they continue its state.
+"""
 
 import hashlib
 from dataclasses import dataclass
@@ -13,15 +17,18 @@ class Fingerprint:
     digest: str
 
     def matches(self, stored: str) -> bool:
-        """Return whether a checkpoint with this digest was made by the declaration."""
+        """Return whether a checkpoint with the ``stored`` digest was made by this declaration.
+
+        The stored digest may lack the suffix that covers the definitions which Python functions use.
+        """
         return stored in list_stored_forms(self.digest)
 
 
 def digest_text(text: str) -> str:
-    """Return 16 hexadecimal digits."""
+    """Return the first 16 hexadecimal digits of the SHA-256 hash of a text."""
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-DIGEST = "digest"
-# Followed by the name of a view. Its value is a digest.
+DIGEST = "digest"  # the key of the digest in the description of a step, which checkpoints store
+# A prefix of further keys in that description. The name of a view follows, and the value is a digest of its query.
 SELECT_OF = "the SELECT of "

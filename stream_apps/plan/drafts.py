@@ -14,11 +14,17 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 
 @dataclass(slots=True)
 class GraphDraft:
-    """The arguments of a `Catalog`, and what the passes have derived so far. Topics have their full names.
+    """The inputs of a `Catalog`, and what the planner's passes have derived from them so far.
 
     Attributes:
+        declarations: the parsed SQL files and Python modules.
+        kafka: the settings with the topic prefix. All topic names here include that prefix.
+        event_topics: the topics to which producers publish, by name.
         schemas: the Avro schema of each topic.
         notices: each warning, with the names of the tables or views that it is about.
+        functions: the Python functions that SQL can call.
+        views: the materialized views, with their plans.
+        saved_views: the views without ``MATERIALIZED``, which store nothing and run when they are read.
     """
 
     declarations: Sequence[Declaration]

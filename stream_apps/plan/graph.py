@@ -1,4 +1,8 @@
-"""The catalog: all topics, schemas, tables and views of a deployment, as `fluvial.stream_apps.plan.planner` derives them."""
+"""The catalog: all topics, schemas, tables and views of a deployment, as `fluvial.stream_apps.plan.planner` derives them.
+
+Services and commands build a `Catalog` from the declarations, and ask it which topics exist, what workers run on each topic, and
+which Cassandra tables hold the results. A catalog is not changed later: the ``with_…`` methods return copies.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from copy import copy
@@ -31,7 +35,10 @@ DEAD_LETTER = "fluvial.DeadLetter"
 
 @dataclass(frozen=True, slots=True)
 class KafkaTopic:
-    """A topic of the graph, its role, and the Avro schema of its values."""
+    """A topic of the deployment, with its role and the Avro schema of its values.
+
+    The role "rekeyed" stands for shuffle topics and task topics, which have repartitioned rows.
+    """
 
     name: str
     role: Role
@@ -44,18 +51,18 @@ class KafkaTopic:
 
 
 class Catalog:
-    """The checked graph of one deployment. Its topics have their full names: ``kafka`` may define a prefix.
+    """The checked and planned declarations of one deployment. Topic names include the prefix from ``kafka``.
 
     Attributes:
-        declarations: the given ones, with SQL in place of what Python declares.
+        declarations: the given declarations, after Python pipelines have been translated into SQL.
         event_topics: the topics to which producers publish, by name.
         tables: what views can read, by name.
         views: the planned materialized views.
-        saved_views, macros: by their names in lower case.
+        saved_views, macros: the views without ``MATERIALIZED``, and the SQL macros, by their names in lower case.
         functions: the Python functions that SQL can call.
         notices: all warnings about the declarations.
-        division: the one whose topics its tables and views use.
-        unapplied_files: the files that differ from it, if it has the applied declarations.
+        division: the division of keys among tasks, which decides the names of the task topics and of the shuffle topic.
+        unapplied_files: for a catalog of the applied declarations, the local files that differ from these.
 
     Raises:
         PipelineError: the declarations contradict each other, or would give wrong rows.
@@ -96,16 +103,16 @@ class Catalog:
 
     @property
     def original(self) -> "Catalog":
-        """The catalog with the first released plan of each view, in which that has a shuffle topic of its own."""
+        """The catalog with the first released plan of each view. Such a plan has a shuffle topic of its own."""
         return self._with_views(tuple(map(as_first_plan, self.newest.views)))
 
     def with_versions(self, digests: Mapping[str, str]) -> "Catalog":
-        """Return the catalog with the plans that have some digests, by view. Other views have their present plan."""
+        """Return the catalog with deployed plans, which ``digests`` names by view. Other views get their present plan."""
         views = (view.as_deployed([digests[view.name]]) if view.name in digests else view for view in self.newest.views)
         return self._with_views(tuple(views))
 
     def with_division(self, division: Division) -> "Catalog":
-        """Return itself with the topics of a division. A catalog is loaded with division 0."""
+        """Return a catalog that uses the topics of a division. A catalog is loaded with division 0."""
         if division == self.division:
             return self
         catalog = self._copy()
@@ -177,12 +184,12 @@ class Catalog:
                 raise PipelineError(f"unknown table or view {name!r}", hint=f"declared are: {', '.join(known)}")
 
     def select_views(self, names: str) -> tuple[PlannedView, ...]:
-        """Return the views among the names that `check_names` takes."""
+        """Return the views among some comma-separated names. An empty text selects all."""
         requested = {name.strip() for name in names.split(",")} - {""}
         return tuple(view for view in self.views if view.name in requested or not requested)
 
     def select_tables(self, names: str) -> tuple[SqlTable, ...]:
-        """Return the tables among the names that `check_names` takes, and those that the views among them read."""
+        """Return the tables among some comma-separated names, and those that the named views read. No name selects all."""
         requested = {name.strip() for name in names.split(",")} - {""}
         read_by_views = {name for view in self.select_views(names) for name in view.tables}
         return tuple(table for name, table in self.tables.items() if not requested or name in requested | read_by_views)
@@ -192,18 +199,18 @@ class Catalog:
         return [notice for notice, subjects in self._notice_subjects.items() if not subjects.isdisjoint(names)]
 
     def select_results(self, names: str = "") -> tuple[ResultTable, ...]:
-        """Return the tables of the views among some names. Raises like `check_names`."""
+        """Return the Cassandra tables of the views among some comma-separated names. Raises like `check_names`."""
         self.check_names(names)
         return tuple(self.results[view.name] for view in self.select_views(names))
 
     @cached_property
     def results(self) -> Mapping[str, ResultTable]:
-        """The tables of all views, by name."""
+        """The Cassandra table of each view, by name."""
         return {view.name: ResultTable(view) for view in self.views}
 
     @cached_property
     def alert_sources(self) -> Mapping[str, str]:
-        """The name of each alert view, by its rule."""
+        """The name of each view that is an alert, by the rule name under which it publishes alerts."""
         return {view.declared.rule_name: view.name for view in self.views if view.declared.alert}
 
     def plans(self, names: str = "") -> dict[str, TopicPlan]:
@@ -213,7 +220,7 @@ class Catalog:
         return plan_topics(tables, self.select_views(names))
 
     def external_topics(self, names: str = "") -> tuple[Topic, ...]:
-        """Return the event topics with a ``source`` that some tables and views read."""
+        """Return the topics that some tables and views read, and that are copied from a topic of another system."""
         origins = {plan.origin_topic for plan in self.plans(names).values()}
         return tuple(topic for name, topic in self.event_topics.items() if topic.source and name in origins)
 
@@ -264,7 +271,7 @@ class Catalog:
         """Return the Avro schema of a topic that views read or write. For a task topic, that of the packed records.
 
         Raises:
-            SchemaError: the graph has no such topic.
+            SchemaError: the catalog has no such topic.
         """
         topic = self.kafka.topic(topic)
         if topic not in self._schemas:

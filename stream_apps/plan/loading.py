@@ -1,4 +1,9 @@
-"""Load the files that the settings name, and plan declarations. For those of the deployment, see `applied_loading`."""
+"""Loads the SQL files and Python modules that the settings name, and plans them into a `Catalog`.
+
+Loading has two halves: `read_files` parses or imports the files, and `plan_declarations` adds the shipped applications and runs
+the planner. Shipped applications are the sets of tables and views that are built into fluvial. To load the declarations that a
+deployment has stored instead, use `applied_loading`.
+"""
 
 import codecs
 import importlib
@@ -32,8 +37,8 @@ class Declared:
     """Declarations before they are planned.
 
     Attributes:
-        is_complete: whether they are those of a deployment, to which ``worker.shipped`` adds nothing.
-        unapplied_files: see `Catalog`.
+        is_complete: whether they were read from a deployment, in which case ``worker.shipped`` adds nothing.
+        unapplied_files: the local files that differ from the declarations of that deployment.
     """
 
     declarations: tuple[Declaration, ...] = ()
@@ -47,10 +52,10 @@ class Declared:
 
 
 def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
-    """Return the graph of the shipped applications, the ``given`` declarations, and those in ``worker.declarations``.
+    """Return the catalog of the shipped applications, the ``given`` declarations, and those in ``worker.declarations``.
 
-    Each of these is a SQL file, or defines functions or a `Declaration` named ``DECLARATION``. The registry is only
-    contacted for `choose_shipped`.
+    Each entry of that setting is a SQL file, or a Python module with functions or a `Declaration` named ``DECLARATION``. The
+    schema registry is only asked which shipped applications are deployed.
 
     Raises:
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.
@@ -60,12 +65,15 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
 
 
 def load_undeployed_catalog(settings: Settings) -> Catalog:
-    """Like `load_catalog` for servers that have nothing yet, so without contacting any."""
+    """Return the catalog of the files for servers on which nothing is deployed yet. It contacts no server."""
     return _build_catalog(settings, read_files(settings), lambda _: False)
 
 
 def read_files(settings: Settings, given: Sequence[Declaration] = (), names: Sequence[str] | None = None) -> Declared:
-    """Do the first half of `load_catalog`, perhaps for only some of its files."""
+    """Return the ``given`` declarations and those in files, without planning them.
+
+    ``names`` lists the files and modules, and defaults to ``worker.declarations``. Raises like `load_catalog`.
+    """
     names = list_names(settings) if names is None else names
     declarations = list(given)
     problems = Problems()
@@ -81,7 +89,7 @@ def read_files(settings: Settings, given: Sequence[Declaration] = (), names: Seq
 
 
 def plan_declarations(settings: Settings, declared: Declared) -> Catalog:
-    """Do the second half of `load_catalog`."""
+    """Return the catalog of some declarations and the shipped applications they need. Raises like `load_catalog`."""
     catalog = _build_catalog(settings, declared, DeployedSubjects(settings.registry).has_subject)
     return catalog.with_unapplied_files(declared.unapplied_files)
 

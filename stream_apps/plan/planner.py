@@ -1,7 +1,9 @@
 """The planner: the passes that turn declarations into a plan, in their order.
 
-A pass completes a draft, and may rely on all passes before it. It never changes a declaration. If that is invalid or would give
-wrong rows, it raises a `PipelineError`, or a `SchemaError` if it does not match the Avro schemas.
+Each pass adds to a `GraphDraft`, the unfinished catalog, and may rely on all passes before it. In order, they add the tables with
+their topics, the Python functions, the plans of the views, and the Avro schemas of the views' result topics. A pass never changes
+a declaration. It raises a `PipelineError` if a declaration is invalid or would give wrong rows, and a `SchemaError` if a
+declaration does not match the Avro schemas.
 """
 
 from fluvial.stream_apps.plan.collect_tables import collect_tables

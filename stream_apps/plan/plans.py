@@ -1,4 +1,8 @@
-"""What workers do with each topic, for some of the tables and views of a `fluvial.stream_apps.plan.graph.Catalog`."""
+"""What workers do with each topic, for some of the tables and views of a `fluvial.stream_apps.plan.graph.Catalog`.
+
+A `TopicPlan` lists the steps that run on each partition of a topic. A step stores one table, or runs the part of one view that
+belongs to this topic. A worker builds its stages from these plans.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,7 +25,7 @@ class TopicPlan:
         topic: its full name.
         event_time: the field with the time of its events.
         upstream_topics: the topics whose partitions write to it, if it is a shuffle topic.
-        steps: those that read its records, in the order in which they run.
+        steps: the tables and views that read the topic's records, in the order in which they run.
     """
 
     topic: str
@@ -41,7 +45,7 @@ class TopicPlan:
 
     @cached_property
     def origin_topic(self) -> str:
-        """The topic from which a router copies its records, or else its own."""
+        """For a task topic, the table's own topic, from which the router copies the records. Otherwise ``topic``."""
         tables = [step.table for step in self.tables] + [table for view in self.views for table in view.tables.values()]
         return next((table.topic for table in tables if table.task_topic == self.topic), self.topic)
 
@@ -52,7 +56,7 @@ class TopicPlan:
 
     @property
     def output_topics(self) -> tuple[str, ...]:
-        """The `Step.output_topics` of all its steps."""
+        """The result topics and shuffle topics to which the steps publish."""
         return tuple(topic for step in self.steps for topic in step.output_topics)
 
     @property
@@ -62,19 +66,25 @@ class TopicPlan:
 
     @property
     def dead_letter_topic(self) -> str:
-        """The topic of dead letters."""
+        """The topic that gets the records which cannot be processed."""
         return remove_division_number(self.origin_topic) + DEAD_LETTER_SUFFIX
 
     @property
     def kept_dead_letter_topics(self) -> set[str]:
-        """The dead-letter topics of its tables, their sources and its views. Open letters in these do not expire."""
+        """The dead-letter topics of its tables, of their external sources and of its views.
+
+        Dead letters in these topics do not expire while they are unresolved.
+        """
         topics = {self.dead_letter_topic} if self.tables or self.views else set()
         topics.update(letter_topic(step.table.topic) for step in self.tables if step.table.source)
         return topics | {view.result_topic + DEAD_LETTER_SUFFIX for view in self.views}
 
 
 def plan_topics(tables: Sequence[tuple[SqlTable, str]], views: Sequence[PlannedView]) -> dict[str, TopicPlan]:
-    """Return the plan of every topic that some tables and views read, by topic. Each table has the time field of its topic."""
+    """Return the plan of every topic that some tables and views read, by topic.
+
+    ``tables`` pairs each table with the field of its records that has the event time.
+    """
     placed: list[tuple[str, str, Step]] = [(table.task_topic, time, TableStep(table)) for table, time in tables]
     placed += [
         (topic, view.event_times.get(place, "event_time"), ViewStep(view, place))

@@ -1,4 +1,7 @@
-"""The result table of a view."""
+"""Describes the Cassandra table of a view to the sinks and commands that create, write and check it.
+
+The facts come from the view's `ViewLayout`, which maps its columns to CQL columns and to the fields of its result topic.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -19,7 +22,8 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 class TableSpec:
     """The table that the rows of a view need: the CQL type of each column, and the keys in order.
 
-    Its comment has two sentences for readers: ``note`` is the layout, and ``hints`` can change while the table keeps its rows.
+    The table's comment in Cassandra has two sentences for readers. ``note`` encodes the layout. ``hints`` says how to present the
+    rows, such as their order, and can change while the table keeps its rows.
     """
 
     name: str
@@ -41,12 +45,12 @@ class ResultTable:
     Attributes:
         table: its primary key, and after how many days its rows expire, rounded up.
         key: the columns by which rows are looked up.
-        series_key: those that name a series in the catalogue.
+        series_key: the key columns as they are listed in the catalogue of series, the table of all keys that have rows.
         time: the column with the time of a row; empty if there is none.
         source_topics: the topics through which events reach it, those of producers first.
-        routed_topics: those of them that a router reads, so that they can get more partitions.
-        version_cql: the selectors for `read_version`.
-        catalogued_ms: the times that the catalogue of series covers; others stand for null.
+        routed_topics: the source topics that a router reads. These can get more partitions.
+        version_cql: the CQL expression that selects a row's write timestamp, which `read_version` decodes.
+        catalogued_ms: the range of times that the catalogue of series covers. Times outside of it stand for null.
         indexed_bucket: the column of the time bucket, if the table has an index of buckets.
     """
 
@@ -78,7 +82,7 @@ class ResultTable:
         return TableSpec(self.name, layout.cql_types, layout.partition_key, order, layout.comment, hints)
 
     def read_version(self, selected: Sequence[int | None]) -> tuple[int, int]:
-        """Return the generation and the source offset of a stored row."""
+        """Return the generation and the source offset of a stored row, from the values that ``version_cql`` selects."""
         return generation_of(selected[0] or 0), offset_of(selected[0] or 0)
 
     def read_expiries(self, fields: Mapping[str, Column]) -> I64 | None:

@@ -1,4 +1,11 @@
-"""Decides which of the shipped applications are deployed together with a user's declarations."""
+"""Decides which of the shipped applications are deployed together with a user's declarations.
+
+A shipped application is a set of tables and views that is built into fluvial. `APPLICATIONS` has the names of the views of each.
+The setting ``worker.shipped`` chooses all, none or one of them, or is "auto". With "auto", a user with SQL and no pipelines gets
+the applications that are read, named in ``worker.pipelines``, or already deployed. Other users get all applications whose names
+they
+have not taken.
+"""
 
 import logging
 from collections.abc import Sequence
@@ -25,7 +32,7 @@ def choose_shipped(
         chosen = [load_shipped(name) for name in APPLICATIONS if choice in (True, name)]
         return [application for application in chosen if application not in declarations]
     own_names = {name.lower() for declaration in declarations for name in declaration.names}
-    # An editable copy replaces its application.
+    # A user's own copy of an application has the same names, and replaces it.
     candidates = [name for name, results in APPLICATIONS.items() if own_names.isdisjoint(results)]
     if any(declaration.sql for declaration in declarations) and not any(one.needs_translation for one in declarations):
         used_names = _find_used_names(settings, declarations)
@@ -49,13 +56,13 @@ def _find_used_names(settings: Settings, declarations: Sequence[Declaration]) ->
 
 
 def _is_deployed(settings: Settings, application: str, has_subject: HasSubject) -> bool:
-    # One alone could be left from a user's view of that name.
+    # Two views are checked, because a single subject could be left over from a user's view of that name.
     answers = [
         has_subject(settings.kafka.topic(f"fluvial.{name}") + "-value") for name in APPLICATIONS[application][:2]
     ]
     if None not in answers or "url" not in settings.registry.model_fields_set:
         return all(answers)
-    # This is the safe mistake: without them, a plan would drop their views.
+    # This is the safer guess: without the application, `fluvial apply` would drop its deployed views.
     log.warning("the registry does not say whether %s.sql is deployed: assuming so. Set worker.shipped", application)
     return True
 

@@ -1,4 +1,7 @@
-"""Steps: what a worker runs on each partition of a topic. A step is data, and names the operator that executes it."""
+"""Steps: what a worker runs on each partition of a topic. A step is data, and names the operator that executes it.
+
+The subclasses are `TableStep`, which stores the rows of a table, and `ViewStep`, which runs the nodes of a view.
+"""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
@@ -12,7 +15,7 @@ class Step(ABC):
     Attributes:
         operator: the class that executes it, as ``module:Class`` below `fluvial.stream_apps`. It is a name, so that
             planning loads no engine, and a worker only those that it runs.
-        graph: likewise the `Graph` that computes it together with other steps, if there is one.
+        graph: the name, in the same form, of the class that computes the work which several steps share, if there is one.
         can_be_isolated: whether a worker may pause it, or run it apart from the other steps.
     """
 
@@ -27,12 +30,15 @@ class Step(ABC):
 
     @property
     def source(self) -> str | None:
-        """The name of an earlier step of the topic whose work it repeats, unless both are at the same offset."""
+        """The name of an earlier step on the same topic that supplies its input, such as the table of a view.
+
+        While the two steps are at different offsets, this step repeats the work of the source on a copy.
+        """
         return None
 
     @property
     def upstream_names(self) -> tuple[str, ...]:
-        """The steps whose results it reads, and computes itself if they are not at its offset."""
+        """The names of the steps whose results this step reads. It computes those itself that are at another offset."""
         return ()
 
     @property
@@ -41,7 +47,7 @@ class Step(ABC):
         return 0
 
     def choose_operator(self) -> str:
-        """Return ``operator``, or a class that also continues the state of an earlier plan."""
+        """Return the name of the class to run: ``operator``, or a class that continues the state of a released plan."""
         return self.operator
 
     @property
@@ -54,7 +60,7 @@ class Step(ABC):
 
     @property
     def can_skip_records(self) -> bool:
-        """Whether its results after a gap in the topic are those of the remaining records."""
+        """Whether the step may go on after records were lost. Its results are then those of the remaining records."""
         return True
 
     def describe(self) -> dict[str, str]:

@@ -1,6 +1,8 @@
 """Lets a view continue the rows of a pipeline whose events are gone.
 
-The conversion stores what the missing events have added to each row in a table of carried rows. The view then is
+Earlier releases ran pipelines without views, and the conversion is the part of an upgrade that replaces each by a view. It also
+generates SQL, which the deployment stores. The conversion stores what the missing events have added to each row in a table of
+carried rows. The view then is
 
     SELECT key, window_start, window_end, sum(count) AS count, max(max) AS max, …
     FROM (FROM (its declared query) UNION ALL BY NAME FROM the carried rows) GROUP BY key, window_start, window_end
@@ -43,8 +45,8 @@ class Merge:
     """How the carried value of a column and that of the declared query become one.
 
     Attributes:
-        type: that of the column in SQL.
-        function: the one that computed the column at the conversion.
+        type: the SQL type of the column.
+        function: the name of the SQL function that computed the column at the conversion.
         count, mean: the columns with the number and the mean of the values, if it needs them.
     """
 
@@ -75,10 +77,12 @@ class Cutoff:
 class Carry:
     """How a view continues the rows in a table.
 
+    ``shape`` says what a row is: a time window, a session, or the latest values of a key. ``merges`` is by column.
+
     Attributes:
-        columns: all that the view had at the conversion.
+        columns: the names of all columns that the view had at the conversion.
         cutoff: None if any late event can be added exactly.
-        stored_names: the names of the columns that have another one in the table.
+        stored_names: for each column that has another name in ``table``, that name.
     """
 
     view: str
@@ -191,6 +195,7 @@ def _write_time(time_ms: int) -> str:
 
 
 def _require_same_meaning(carry: Carry, columns: Sequence[str], functions: Mapping[str, str]) -> None:
+    """Raise a `PipelineError` if an edit has removed a needed column, or changed the function of a merged one."""
     merges = {name: merge for name, merge in carry.merges.items() if name in columns}
     needed = [
         *carry.identity,
@@ -211,7 +216,7 @@ def _require_same_meaning(carry: Carry, columns: Sequence[str], functions: Mappi
 
 
 def _select_carried(carry: Carry, columns: Sequence[str]) -> Iterable[str]:
-    """Values that cannot be aggregated together with those of the query get columns of their own."""
+    """Yield the select list for the carried rows. Values that no common aggregate can merge get columns of their own."""
     for name in columns:
         merge = carry.merges.get(name)
         stored_name = quote_name(carry.stored_names.get(name, name))

@@ -1,6 +1,8 @@
 """The record of an unfinished conversion, in the deployment topic, and the SQL that conversions have generated.
 
-That SQL declares the tables with the rows of pipelines. No file of the user has it, so each plan takes it from the deployment.
+A conversion is the part of an upgrade that replaces the pipelines of an earlier release by views. It copies the pipelines' rows
+from Cassandra into new tables, and its record lets an interrupted command continue. The generated SQL declares these tables. No
+file of the user has it, so each plan takes it from the deployment.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,11 +27,11 @@ class Conversion:
             copies of their rows. "replaced": their tables and states are gone, and an ordinary apply is left.
         sql: the generated SQL, including that of earlier conversions.
         copy_topics: the topics of the tables that this conversion has generated.
-        views: those that take the place of pipelines.
+        views: the views that take the place of pipelines.
         tables: the stored tables that it fills, or that those views read.
-        generations: by the name of a pipeline, rekeyed topic or alert view, one above all that it has used.
+        generations: by the name of a pipeline, rekeyed topic or alert view, a generation above all that it has used.
         checkpoint_topics: the topics whose checkpoints have nothing but the states of pipelines.
-        obsolete_topics: those that are deleted in the end.
+        obsolete_topics: the topics that are deleted in the end.
     """
 
     stage: Literal["copying", "copied", "replaced"]

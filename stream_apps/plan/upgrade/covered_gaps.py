@@ -1,4 +1,9 @@
-"""A table lacks the records that Kafka had deleted before the conversion. But a view with carried rows is complete."""
+"""Keeps monitoring from reporting lost records for a view that is complete nevertheless.
+
+An upgrade converts the pipelines of earlier releases into views. Their tables lack the records that Kafka had deleted by then,
+which is called a gap. A gap is covered for a view that continues the pipeline's stored rows, the carried rows, because these
+include the lost records. The conversion notes the covered gaps in comments of the SQL that it generates.
+"""
 
 import json
 import re
@@ -14,12 +19,15 @@ _COMMENT = "-- covered gaps: "
 
 
 def describe_covered_gaps(view: str, missing_records: Mapping[str, int]) -> str:
-    """Return a line of the generated SQL, with the number of records that a view does without, by table."""
+    """Return the comment that notes a view's covered gaps. ``missing_records`` has their sizes, by table."""
     return _COMMENT + json.dumps({view: missing_records})
 
 
 def leave_out_covered_gaps(settings: Settings, view: PlannedView, lacks: Sequence[str]) -> list[str]:
-    """Return what a view really lacks. A gap that has grown since the conversion counts. Blocking; raises like `read_applied`."""
+    """Return the messages in ``lacks``, which say what a view is missing, without those about covered gaps.
+
+    A gap that has grown since the conversion is still reported. Blocking; raises like `read_applied`.
+    """
     applied = read_applied(settings) if lacks else None
     text = "".join(source.text for source in applied.sql if source.file == GENERATED_FILE) if applied else ""
     lines = re.findall(rf"^{_COMMENT}(.*)$", text, re.MULTILINE)

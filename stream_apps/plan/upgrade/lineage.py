@@ -1,4 +1,8 @@
-"""Finds the expression behind each column of a query, through its subqueries."""
+"""Finds the expression behind each column of a query, through its subqueries.
+
+The conversion of old pipelines into views uses this to tell which aggregate computes a column, and so how stored values are
+merged with new ones. A `Tree` is a part of DuckDB's syntax tree. The module works on the syntax alone.
+"""
 
 from collections.abc import Collection, Mapping
 
@@ -87,7 +91,10 @@ def describe_function(expression: Tree) -> str:
 
 
 def find_clock_columns(columns: Mapping[str, Tree], times: Collection[str]) -> dict[str, str]:
-    """Return the traced columns that only compare some others with the clock, such as ``final``, as expressions of these."""
+    """Return the SQL of each column that reads only the clock and the columns ``times``, such as ``final``.
+
+    ``columns`` is the result of `trace_columns`. The SQL refers to ``times`` by their names.
+    """
     names = {signature(columns[name]): name for name in times if name in columns}
     expressions = {
         name: substitute(tree, names)

@@ -2,6 +2,11 @@
 
 Nothing here runs until a stored digest is not that of a present plan, or a rebuild looks for a way to keep more history. Each
 version builds on the one before, so they are planned together. Every step here decides digests, and must stay as it is.
+
+A version is one generation of the planner, from 1 to 8. A `ReleasedPlan` has the nodes of one version, and those of all earlier
+ones. From version 6 on, it can also have a compact plan, which stores no single events. A variant is a slower plan that keeps
+more results of expired events. A plan suits a retention if it needs no expired events. To scan a view means to take its changes
+instead of including its query.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -84,6 +89,7 @@ class ReleasedPlanner:
         return self._plans_up_to_6[on_expiry, variant]
 
     def _plan_variant(self, variant: Variant | None) -> ReleasedPlan:
+        """Return the plan of version 6 with a variant, or the usual plan if the variant fails or makes no difference."""
         usual = self._plan_up_to_6(self._request.view.on_expiry)
         with suppress(NotDivisibleError, PlanTooLargeError):
             varied = self._plan_up_to_6(self._request.view.on_expiry, variant)
@@ -92,7 +98,7 @@ class ReleasedPlanner:
         return usual
 
     def _upgrade(self, view: ReleasedPlan) -> ReleasedPlan:
-        """Return a plan of version 6 with the later ones."""
+        """Return a plan of version 6, continued to the versions 7 and 8 where these differ."""
         if view not in self._plans_up_to_8:
             planners = {other._request.view.name: other for other in self._materialized}
             scanned = {other.name: planners[other.name]._upgrade(other) for other in _list_scanned(view)}
@@ -102,6 +108,7 @@ class ReleasedPlanner:
     def _choose_for_retention(
         self, view: ReleasedPlan, list_readers: Callable[[], Sequence[str]]
     ) -> ReleasedPlan | None:
+        """Return the plan that the releases chose under a retention; None if they refused the view."""
         # This loads Numba and Kafka's clients.
         from fluvial.stream_apps.plan.views.expiry.choices import do_rows_expire_first
 

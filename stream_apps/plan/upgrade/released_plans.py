@@ -1,7 +1,7 @@
 """The plans of the releases up to 0.6. Importing this loads neither DuckDB nor Arrow.
 
-Another plan has another state and other ids of rows. So a view keeps the plan with which it began until it is rebuilt, and a
-released version of the planner never changes. `released_planner` reproduces these versions:
+A different plan stores a different state, and gives rows different ids. So a view keeps the plan with which it began until it is
+rebuilt, and a released version of the planner never changes. `released_planner` reproduces these versions:
 
 1. Is the outline of the view. It has a shuffle topic of its own, and may have begun without epochs.
 2. Has epochs from its first record on, and more rules that save work.
@@ -13,6 +13,9 @@ released version of the planner never changes. `released_planner` reproduces the
 8. Reorders joins and decorrelates subqueries. A view skips it unless that changes its nodes or a scanned view.
 
 Versions 2 to 4 are deployed too: a rebuild chose one if no newer plan could continue the view's frozen states.
+
+`ReleasedPlan` is a view with such a plan. The functions below tell commands which topics these plans use, and which faults they
+have. A `SpecialCase` is SQL whose direct translation would be wrong or imprecise, and a compact plan stores no single events.
 """
 
 from collections.abc import Iterable, Mapping
@@ -26,7 +29,7 @@ from fluvial.stream_apps.plan.views.shuffle_schemas import SHUFFLE_SCHEMA
 from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 
 LAST_RELEASED_VERSION = 8
-# What versions 1 to 3 get wrong, beyond the documented tolerance and limits. Each text follows "its plan".
+# What versions 1 to 3 get wrong, beyond the documented tolerance and limits. In the warning, each text follows "its plan".
 _FAULTS = {
     SpecialCase.DECIMAL_MEAN: "can round a mean of decimals to another cent",
     SpecialCase.LOSSY_TYPE: "passes a VARIANT, a UNION, a nested BIT or an aggregate's state on in a form that loses it",
@@ -69,6 +72,7 @@ class ReleasedPlan(PlannedView):
 
     @cached_property
     def compact(self) -> "ReleasedPlan":
+        """The view with its compact plan of the same version; this plan itself if there is none."""
         if not self.compact_nodes:
             return self
         earlier_plans = {**self.earlier_plans, **self.earlier_compact_plans}

@@ -1,6 +1,9 @@
 """The rules of each released version of the planner. These lists never change.
 
-They name the present rules. Before one of these changes its result, copy its old form here: the pinned digests tell when.
+`released_planner` calls these functions to reproduce the plan with which a view was deployed. A version is a number from 1 to 8;
+`released_plans` says what each has added. A rule rewrites nodes into cheaper ones with the same rows, and a plan is passed around
+as its last node. The functions call the rules of the present planner. Before such a rule changes its result, copy its old form
+here. The digests that the tests pin show when that is needed.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -80,7 +83,10 @@ def plan_version_3(root: Node) -> Node:
 
 
 def replan_view(planner: QueryPlanner, view: ReleasedPlan, scanned: Mapping[str, PlannedView]) -> ReleasedPlan | None:
-    """Translate a view again, and apply the rules up to version 4. Return None if its columns would have other types."""
+    """Translate a view again, and apply the rules up to version 4. Return None if its columns would have other types.
+
+    ``scanned`` has the views whose changes it takes instead of including their queries, by name.
+    """
     builder = planner.builder
     if (translation := translate_again(planner, view, scanned)) is None:
         return None
@@ -119,7 +125,7 @@ def add_versions_5_and_6(view: ReleasedPlan, newest_root: Node, upstream: Sequen
 
 
 def add_version_7(view: ReleasedPlan) -> ReleasedPlan:
-    """Return a view of version 6 with the next plan, if that is another one."""
+    """Return a view of version 6 with the plan of version 7, which derives ids from keys, if that makes a difference."""
 
     def upgrade_node(node: Node) -> Node:
         if not isinstance(node, ViewScan):

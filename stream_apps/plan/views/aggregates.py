@@ -1,7 +1,12 @@
-"""Plans ``GROUP BY``. The scope is the group.
+"""Plans ``GROUP BY``: chooses between updating totals from changes, and computing each changed group again.
 
 SELECT meter, median(power) … GROUP BY meter    Recompute: reads the rows of each changed meter
 SELECT site, avg(power) … GROUP BY site         Total in each partition → Exchange by site → Recompute of the partial sums
+
+Counts, sums, means and extremes become a `Total`, which stores partial results for each group. Other aggregates become a
+`Recompute`, whose scope is the group. ``groups`` are the expressions of ``GROUP BY``, and ``calls`` the aggregate calls, both as
+syntax trees. A signature is a text that is equal for equal expressions. Sketches, and aggregates that can run before a join, are
+handed to the modules `sketches` and `compact.aggregates`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,9 +36,10 @@ from fluvial.stream_apps.plan.views.totals import TotalPlanner, is_total
 def plan_group_by(
     builder: Builder, node: Node, groups: Sequence[Tree], calls: Sequence[Tree], grouping_sets: Sequence[Sequence[int]]
 ) -> tuple[Node, dict[str, str]]:
-    """Like `plan_aggregation`, but the end of a tumbling window is computed afterwards if its start is a group too.
+    """Return a node with a row for each group, and the column of each group and call by its signature.
 
-    The groups are then those of a time bucket, with its key and its compiled strategy.
+    If both bounds of a tumbling window are groups, this groups only by the start and computes the end afterwards. The groups are
+    then plain time buckets, which give a shorter key and can be totalled in compiled loops.
     """
     columns = [column for group in groups if (column := column_of(group))]
     if len(grouping_sets) > 1 or any(call["type"] == "GROUPING_FUNCTION" for call in calls):
@@ -53,7 +59,7 @@ def plan_group_by(
 def _plan_by_session_end(
     builder: Builder, node: Node, end: str, groups: Sequence[Tree], calls: Sequence[Tree]
 ) -> tuple[Node, dict[str, str]]:
-    """Return the same groups, but stored by the end of their session, so that they can expire. Readers do not get that key."""
+    """Group by the ``end`` of a session too, so that the stored groups can expire. It is left out of the key."""
     node, results = plan_aggregation(builder, node, [reference(end), *groups], calls)
     traits = replace(node.traits, key=tuple(column for column in node.traits.key if column != end))
     return Map(inputs=(node,), columns=node.columns, traits=traits), results
@@ -68,7 +74,7 @@ def plan_aggregation(
 ) -> tuple[Node, dict[str, str]]:
     """Return a node with a row for each group, and the column of each group and call by its `signature`.
 
-    ``grouping_sets`` has numbers of ``groups``, if there are several sets.
+    If there are several grouping sets, ``grouping_sets`` lists each as indexes into ``groups``.
     """
     calls = list({signature(call): call for call in calls}.values())
     if len(grouping_sets) <= 1 and any(map(is_sketch, calls)):
@@ -82,7 +88,7 @@ def plan_aggregation(
     key = tuple(dict.fromkeys(group_columns))
     texts = [print_expression(call) for call in plain_calls]
     results = builder.new_columns([node], texts, f"FROM __input0 {print_group_by(sets, ())}")
-    # A total cannot be pruned. An aggregate can, and `keep_partial_results` then makes a total of the rest.
+    # Pruning cannot remove unused calls from a `Total`. It can from a `Recompute`, which a later rule turns into a total.
     needs_pruning = builder.avoids_unused_aggregates
     aggregate_early = compact_aggregation if builder.is_compacting else aggregate_before_flags
     if compact := aggregate_early(builder, node, key, plain_calls):
@@ -114,6 +120,7 @@ def _plan_formulas(
 
 
 def _plan_totals(builder: Builder, node: Node, key: tuple[str, ...], calls: dict[str, Tree]) -> Node:
+    """Return a `Total` in each partition, and a merge of their results unless each group is in one partition."""
     planner = TotalPlanner(builder, node, key)
     formulas = {column: planner.add(call) for column, call in calls.items()}
     total = planner.build()

@@ -2,7 +2,9 @@
 
     … GROUP BY site, fridge        →        … → compute 'north,f1' → repartition by that text
 
-So a row that moves to another partition stays the same alert, and `fluvial apply` knows the partition of a stored alert.
+An alert is a view with the option ``alert``, whose rows are also published as alerts. These nodes join the key columns of a row
+into one text, the key of the alert, and repartition by it. So a row that moves to another partition stays the same alert, and
+`fluvial apply` knows the partition of a stored alert.
 """
 
 from collections.abc import Sequence
@@ -18,7 +20,7 @@ from fluvial.stream_apps.plan.views.syntax import parse_expression
 def plan_alert(
     builder: Builder, result: Relation, alert: ViewAlert, key: Sequence[str], time: str | None
 ) -> tuple[Node, list[str]]:
-    """Return the new last node, and its `PlannedView.alert_columns`.
+    """Return the new last node, and its columns with the alert's key, its time in ms, its value and its bound.
 
     Raises:
         PipelineError: the value or bound is no numeric column.
@@ -42,8 +44,8 @@ def plan_alert(
 
 
 def write_alert_key(columns: Sequence[str]) -> str:
-    """Return SQL for the key of an alert, from that of its columns."""
-    # As in the keys of all alerts. No text is escaped as %00, so that can stand for null.
+    """Return the SQL expression for the key of an alert: the escaped values of ``columns``, joined by commas."""
+    # All keys of alerts use this escaping. It never yields %00, which can therefore stand for null.
     parts = [f"coalesce(replace(replace({column}::VARCHAR, '%', '%25'), ',', '%2C'), '%00')" for column in columns]
     return _shorten(" || ',' || ".join(parts) or "''")
 

@@ -1,4 +1,9 @@
-"""Checks the names and types in a view with DuckDB's binder, and explains its errors."""
+"""Checks the names and types in a view with DuckDB's binder, and explains its errors.
+
+To bind a query means to resolve its names and types without running it. Each table is represented by a stand-in: a temporary view
+with one row of typed nulls. An error becomes a `PipelineError` with the location in the user's file and a hint. Some hints come
+from habits, which are spellings from other SQL dialects that DuckDB lacks.
+"""
 
 import re
 from collections.abc import Hashable, Sequence
@@ -27,8 +32,8 @@ from fluvial.stream_apps.plan.views.literals import check_literals
 from fluvial.stream_apps.plan.views.refusals import explain_outside_state
 from fluvial.stream_apps.plan.views.syntax import PLANNING_BYTES, Tree
 
-# Such a word is a column if there is one, and otherwise calls a function. Only the binder knows which, so these functions are
-# replaced by macros that it cannot bind.
+# A word such as current_date is a column if there is one, and otherwise calls a function. Only the binder knows which, so these
+# functions are replaced by macros that it cannot bind.
 _FUNCTIONS_BY_WORD = {
     **{word: word for word in ("user", "session_user", "current_user", "current_role")},
     **{word: word for word in ("current_catalog", "current_schema", "current_date")},
@@ -43,7 +48,8 @@ class _BoundQuery(NamedTuple):
     columns: tuple[SqlColumn, ...]
 
 
-# By all that the binder sees. Services plan all views again at each edit. Errors are not kept, because they have locations.
+# A cache whose key is all that the binder sees. Services plan all views again at each edit. Errors are not kept, because they
+# have locations.
 _valid_queries: dict[Hashable, _BoundQuery] = {}
 
 
@@ -57,7 +63,7 @@ def _database() -> Any:
 
 
 def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View]) -> View:
-    """Return the view with its key spelled like its columns, and calls for the `CLOCK_WORDS`.
+    """Check a view, and return it with its key spelled like its columns, and words such as ``current_date`` as calls.
 
     Raises:
         PipelineError: the query or the key is invalid.

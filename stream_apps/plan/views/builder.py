@@ -1,4 +1,9 @@
-"""Creates the columns of a view, and the nodes that every kind of query needs. DuckDB's binder gives each column its type."""
+"""Creates the columns of a view's plan, and the basic nodes: scans, filters, computed columns, exchanges and unions.
+
+The translation of a query and all rules share one `Builder` for each view. A column gets a generated name such as ``__c7``, and
+DuckDB's binder gives it a type. SQL over nodes reads them as the tables ``__input0``, ``__input1`` and so on. A `Tree` is a part
+of DuckDB's syntax tree. The traits of a node are what is known about its rows, such as their key and partitioning.
+"""
 
 import json
 import re
@@ -80,14 +85,14 @@ class Builder:
         labels: what people would call each column: a name, or an expression of other columns.
         window_ends: for the end of each tumbling window, the expression that computes it from the start.
         planned_queries: how often a query or subquery was planned.
-        met_cases: the special cases that have occurred in the view so far.
+        met_cases: the special cases that have occurred so far: SQL whose direct translation would be wrong or slow.
         handled_cases: the special cases that the translation takes care of. The outline has none.
-        variant: the variant that is being planned, if any.
-        is_varied: whether that variant has made a difference.
+        variant: the alternative plan that is being made to keep more results of expired events, if any.
+        is_varied: whether the variant has led to other nodes than the usual plan has.
         on_expiry: the option of the view whose query is being translated.
-        is_compacting: whether events are summarized as early as possible; see `compact`.
+        is_compacting: whether events are summarized as early as possible, so that no node stores each event.
         is_reordering: whether joins may get another order, and subqueries may become joins.
-        combined_totals: the early totals that an aggregate combines with others; see `own_counts`.
+        combined_totals: the columns of totals before a join, where one aggregate is computed from several of them.
         event_times: the columns in which scans have the time of events, or the time of the rows of a view.
         identities: for each scan of events, the columns that tell the events of a key apart.
     """
@@ -126,7 +131,10 @@ class Builder:
         return column
 
     def can_group_by(self, sql_type: str) -> bool:
-        """Like `can_be_scope`, which the digests of stored plans depend on. The compact plan also hashes enums."""
+        """Return whether workers can hash the values of a type, so that they can be a scope or a group.
+
+        Enums only count in a compact plan. Accepting them in other plans would change the digests of stored plans.
+        """
         return can_be_scope(sql_type) or (self.is_compacting and is_enum(sql_type))
 
     def describe(self, inputs: Sequence[Node], query: str) -> tuple[tuple[str, str], ...]:
@@ -143,7 +151,7 @@ class Builder:
     def _describe_simple_query(self, inputs: Sequence[Sequence[str]], query: str) -> tuple[tuple[str, str], ...]:
         """Bind a query without its unread columns, and with the others numbered from 0.
 
-        Binding is most of the work of planning, and in this form most questions have been answered before.
+        Binding is most of the work of planning, and in this normal form most queries are found in the cache of `describe`.
         """
         words = dict.fromkeys(_PLANNER_NAME.findall(query))
         numbered = {word: f"__c{number}" for number, word in enumerate(words) if word.startswith("__c")}
@@ -153,7 +161,7 @@ class Builder:
         return tuple((replace_columns(name, columns), replace_columns(kind, columns)) for name, kind in described)
 
     def _add_inputs(self, inputs: Sequence[Sequence[str]], query: str) -> str:
-        """Return a query after the definition of an empty input for each list of columns."""
+        """Return a query with a ``WITH`` clause that defines each input as a row of typed nulls."""
         tables = [
             f"__input{number} AS (SELECT {', '.join(f'NULL::{self.types[column]} AS {column}' for column in columns)})"
             for number, columns in enumerate(inputs)
@@ -173,14 +181,14 @@ class Builder:
         return [sql_type for _, sql_type in self.describe(inputs, query)]
 
     def new_columns(self, inputs: Sequence[Node], expressions: Sequence[str], clauses: str) -> dict[str, str]:
-        """Return a new column for each expression, with that expression."""
+        """Create a column for each expression in ``SELECT expressions clauses``, and return the expressions by column."""
         described = self.describe(inputs, f"SELECT {', '.join(['1', *expressions])} {clauses}")[1:]
         if len(described) != len(expressions):
             raise NotDivisibleError(Obstacle.SEVERAL_COLUMNS)
         return {self.new_column(kind, text): text for (_, kind), text in zip(described, expressions, strict=True)}
 
     def scan(self, table: SqlTable) -> Scan:
-        """Return the rows of a table."""
+        """Return a node that reads the rows of a table."""
         columns = {column.name: self.new_column(column.type, column.name) for column in table.columns}
         not_null = frozenset(columns[column.name] for column in table.columns if not column.is_nullable)
         record_key = columns.get(table.key or "")
@@ -256,7 +264,10 @@ class Builder:
         return Map(inputs=(node,), columns=tuple(sources), traits=traits, computed=computed)
 
     def choose_access(self, columns: Iterable[str]) -> Access:
-        """Return the access to all rows that agree in some columns. A time among them lets workers skip older files."""
+        """Return an `Access` that reads all rows which agree in some columns.
+
+        A time among the columns becomes the position, which lets workers skip older files.
+        """
         scope = tuple(column for column in dict.fromkeys(columns) if self.can_group_by(self.types[column]))
         return Access(scope, next((column for column in scope if is_time(self.types[column])), None))
 
@@ -272,7 +283,7 @@ def gather(node: Node, scope: Sequence[str]) -> Node:
 
 
 def exchange(node: Node, key: Sequence[str]) -> Node:
-    """Return a node whose rows are in the partitions of the view's topic that exactly these columns decide."""
+    """Return the rows of a node in the shuffle topic, partitioned by exactly the columns ``key``."""
     traits = replace(node.traits, place=SHUFFLE, partitioning=tuple(key))
     return (
         node if traits == node.traits else Exchange(inputs=(node,), columns=node.columns, traits=traits, key=tuple(key))
@@ -280,7 +291,7 @@ def exchange(node: Node, key: Sequence[str]) -> Node:
 
 
 def unite_columns(builder: Builder, nodes: Sequence[Node]) -> Union:
-    """Return the rows of nodes that are partitioned alike, each with nulls in the columns of the others."""
+    """Return the union of nodes that are partitioned alike. Each row has nulls in the columns of the other nodes."""
     columns = tuple(dict.fromkeys(column for node in nodes for column in node.columns))
     traits = replace(nodes[0].traits, is_unique=False, not_null=frozenset())
     inputs = []

@@ -1,4 +1,8 @@
-"""The functions that fluvial adds to the expressions of views and readers. A macro or Python function can replace each."""
+"""The functions that fluvial adds to the expressions of views and readers. A macro or Python function can replace each.
+
+They are DuckDB macros: the sketches for quantiles and distinct counts, and ``hashtags(text)``, which returns the sorted, distinct
+hashtags of a text in lower case and without the sign #.
+"""
 
 from fluvial.stream_apps.plan.views.sketch_macros import SKETCH_MACROS
 
@@ -10,7 +14,7 @@ _JOINER = r"[\x{200C}\x{200D}\x{B7}\x{5BE}\x{5F3}\x{5F4}\x{F0B}\x{30FB}]"
 _TAG = rf"#[\pN_]*\pL(?:{_JOINER}?[\pL\pM\pN_])*"
 _NORMAL_TEXT = "nfc_normalize(lower(replace(text, '＃', '#')))"
 
-# What follows the name in CREATE MACRO. Each comes after those that it calls.
+# By name: the text that follows the name in CREATE MACRO. Each macro comes after those that it calls.
 BUILT_IN_MACROS = {
     **SKETCH_MACROS,
     "hashtags": f"(text VARCHAR) AS list_sort(list_distinct(regexp_extract_all({_NORMAL_TEXT}, '{_BEFORE_TAG}({_TAG})', 1)))",

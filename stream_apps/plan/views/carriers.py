@@ -1,4 +1,7 @@
-"""Converts values to their `carrier_type`, in which they leave DuckDB."""
+"""Writes the SQL that converts a value to its carrier type: the type in which it leaves DuckDB and is kept in Arrow.
+
+Most types are their own carrier, and the others travel as text. Workers wrap the results of their statements in these casts.
+"""
 
 from typing import Any
 
@@ -10,7 +13,7 @@ _MAX_HOURS = 2_562_047
 
 
 def print_carried(expression: str, sql_type: str) -> str:
-    """Return an expression as its carrier. An interval of too many hours becomes an equal one of days."""
+    """Return SQL that casts an expression to its carrier type. An interval of too many hours becomes one of days."""
     carrier = carrier_type(sql_type)
     value = f"CAST({expression} AS {carrier})"
     if "INTERVAL" not in carrier or expression.isidentifier():
@@ -19,6 +22,7 @@ def print_carried(expression: str, sql_type: str) -> str:
 
 
 def _limit_hours(value: str, kind: Any) -> str:
+    """Return SQL that moves excess hours into days in each interval of a value, also inside lists, maps and structs."""
     if kind.id == "interval":
         days = f"(hour({value}) // 24)"
         in_days = f"{value} - to_hours(24 * {days}) + to_days({days}::INTEGER)"

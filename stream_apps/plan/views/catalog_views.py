@@ -1,4 +1,9 @@
-"""Adds the materialized views to a catalog. Each gets the plan that a new view would run, and a way to find its other plans."""
+"""Adds the materialized views to a catalog. Each gets the plan that a new view would run, and a way to find its other plans.
+
+The pass `plan_views` calls `CatalogViews.add_view` for each view. ``graph`` is the unfinished catalog. A plan suits a retention
+if it needs no expired events. The other plans of a view are the slower alternatives and the plans of earlier releases. They are
+only made on demand, such as when a checkpoint names one of them.
+"""
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -24,7 +29,7 @@ from fluvial.stream_apps.plan.views.view_plans import ViewPlans
 
 
 class CatalogViews:
-    """Plans the materialized views of one graph, in any order."""
+    """Plans the materialized ``views`` of one catalog, in any order. ``resolver`` finds what each of them reads."""
 
     def __init__(self, graph: GraphDraft, views: Sequence[View], resolver: ViewResolver) -> None:
         self._graph = graph
@@ -69,6 +74,7 @@ class CatalogViews:
         self._released_planners[view.name] = ReleasedPlanner(request, [self._released_planners[name] for name in names])
 
     def _choose_for_retention(self, name: str) -> PlannedView:
+        """Return the quickest plan of a view that needs no expired events, or raise a `PipelineError`."""
         # This loads Numba and Kafka's clients.
         from fluvial.stream_apps.plan.views.expiry.choices import choose_plan, describe_unused_option
 
@@ -77,6 +83,7 @@ class CatalogViews:
         return chosen
 
     def _offer_other_plans(self, view: PlannedView) -> OtherPlans:
+        """Return the functions that make the other plans of a view when they are called."""
         declared_plans = self._plans[view.name]
         plans = declared_plans.with_option(view.declared.on_expiry)
         released = self._released_planners[view.name]
@@ -91,6 +98,7 @@ class CatalogViews:
         )
 
     def _list_readers(self, name: str) -> list[str]:
+        """Return the names of the materialized views that read a view, directly or not."""
         readers = []
         for view in self._views.values():
             with suppress(PipelineError):  # an invalid view gets its own error

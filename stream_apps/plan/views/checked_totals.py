@@ -1,7 +1,8 @@
-"""Sends totals of the answers of Python functions through an exchange before they are published, unless they pass one anyway.
+"""Adds a last exchange to a view that aggregates the results of a Python function, unless an exchange already follows.
 
-Only there does a view notice that a function has answered differently after a crash; see `shuffle_checksums`. Without it,
-Cassandra could keep a total that the worker no longer knows.
+After a crash, a worker repeats its work, and a function may then return other results. A view only notices that in an exchange,
+where the checksums of repeated records are compared (`shuffle_checksums`). Without the exchange, Cassandra could keep a total
+that the worker no longer knows.
 
 Map(f) → Total by meter       becomes     Map(f) → Total by meter → Exchange by meter
 """
@@ -15,7 +16,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes
 
 
 class _Unchecked(IntEnum):
-    """What the rows of a node have since the last exchange."""
+    """What has entered a node's rows since the last exchange: nothing, results of functions, or states built on them."""
 
     NOTHING = 0
     ANSWERS = 1
@@ -23,7 +24,7 @@ class _Unchecked(IntEnum):
 
 
 def check_totals(last: Node) -> Node:
-    """Return the last node of a view, or an exchange after it."""
+    """Return the ``last`` node of a view, followed by an exchange if it has unchecked totals."""
 
     @cache
     def classify(node: Node) -> _Unchecked:

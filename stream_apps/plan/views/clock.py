@@ -1,11 +1,12 @@
-"""Where a query reads the clock, which is the time of an epoch.
+"""Recognises the calls by which a query reads the clock, such as ``now()``. In a view, the clock is the time of the epoch.
 
-A view may only compare it with a value of each row. Rows that are stored in the order of that value tell which of them are due.
+A view may only compare the clock with a value of each row. A worker stores the rows in the order of that value, and so finds the
+rows whose comparison changes as time passes. A `Tree` is a part of DuckDB's syntax tree.
 """
 
 from fluvial.stream_apps.plan.views.syntax import Tree, function_of, walk
 
-# Each function in terms of the clock and its arguments.
+# The SQL that replaces each function. {clock} stands for the time of the epoch, and {} for the argument.
 CLOCK_FUNCTIONS = {
     "now": "{clock}",
     "get_current_timestamp": "{clock}",

@@ -1,4 +1,9 @@
-"""Writes the declarations that replace a view whose values change with the clock."""
+"""Writes the hint for a view that is refused because its values would change continuously with the clock.
+
+The hint has statements that the user can copy. `ClockSplit` divides the query into stored queries, which do not depend on the
+passing time and become materialized views, and a reading query. The reading query becomes a saved query (``CREATE VIEW``), which
+applies the clock whenever it is read.
+"""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -34,7 +39,7 @@ _ADVICE = (
 def advise_saved_query(view: View, planner: QueryPlanner) -> str | None:
     """Return a hint with statements that give the result of a view; None if it cannot be divided.
 
-    The planner knows all that the view reads.
+    ``planner`` must know all tables and views that the view reads.
     """
     try:
         split = ClockSplit(view.name, parse_query(view.select))
@@ -43,7 +48,7 @@ def advise_saved_query(view: View, planner: QueryPlanner) -> str | None:
             split = ClockSplit(view.name, parse_query(view.text))
     except duckdb.Error:
         return None
-    # With other rows, an alert would fire for the wrong ones.
+    # An alert needs a stored query with exactly the view's rows, or it would fire for the wrong rows.
     if not columns or (view.alert and view.name not in split.stored):
         return None
     statements = []
@@ -77,7 +82,10 @@ def _bind(view: View, split: ClockSplit, planner: QueryPlanner) -> dict[str, Des
 
 
 def _can_split_written_text(view: View) -> bool:
-    """Return whether the text shows all that decides the split. Macros can hide that, and the clock can look like a column."""
+    """Return whether the user's own text can be split, instead of the expanded query.
+
+    It cannot if a macro hides a use of the clock or an aggregate, or if the clock looks like a column, as ``current_date`` does.
+    """
     bodies = [parse_query(select) for macro in view.macros for select in macro.selects]
     names = {(column_of(part) or "").lower() for part in walk([bodies, parse_query(view.text)])}
     reads_other_rows = find(bodies, lambda part: is_aggregate(part) or is_window(part))
@@ -85,7 +93,7 @@ def _can_split_written_text(view: View) -> bool:
 
 
 def _list_options(view: View, columns: Collection[str]) -> dict[str, str | None]:
-    """Return the options of a view, without the columns that it has lost."""
+    """Return the ``WITH`` options of a view, without references to columns other than the stored ``columns``."""
 
     def if_stored(column: str | None) -> str | None:
         return column if column and column.lower() in columns else None

@@ -1,4 +1,9 @@
-"""Refuses the uses of the clock that no `ClockFilter` can follow."""
+"""Refuses the uses of the clock, such as ``now()``, that a materialized view cannot keep up to date.
+
+A view may only compare the clock with a value of a row. The planner turns such a comparison into a `ClockFilter` node.
+`check_clock_places` checks the syntax before the translation, and `check_clock_is_planned` checks afterwards that no call is left
+in the SQL of a node.
+"""
 
 from collections.abc import Sequence
 from itertools import pairwise
@@ -23,7 +28,10 @@ class ClockError(LocatedError):
 
 
 def check_clock_places(view: View) -> None:
-    """Raise a `ClockError` for a call outside of conditions and comparisons. The planner would take it for a constant."""
+    """Raise a `ClockError` for a call of the clock outside of conditions and comparisons.
+
+    The planner would take such a call for a constant.
+    """
     parts = list(walk(parse_query(view.select)))
     if not any(map(is_clock, parts)):
         return
@@ -44,7 +52,10 @@ def _identify_calls(tree: object) -> set[int]:
 
 
 def check_clock_is_planned(view: View, upstream: Sequence[View], nodes: Sequence[Node]) -> None:
-    """Raise a `ClockError` if a statement would read the clock of its worker."""
+    """Raise a `ClockError` if a node's SQL still calls the clock, or if no table's epochs would advance it.
+
+    ``upstream`` has the views that the view reads, in which the call may be written.
+    """
     calls = [(one, call) for one in (view, *upstream) for call in walk(parse_query(one.select)) if is_clock(call)]
     if calls and not any(isinstance(node, Scan | ViewScan) for node in nodes):
         _refuse(*calls[0], "needs a table, whose epochs advance it")

@@ -1,6 +1,10 @@
 """Plans a condition that compares one value of a row with the clock.
 
 seen IS NULL OR seen < now() - INTERVAL 1 HOUR      becomes      compute a = seen IS NULL → ClockFilter(a OR seen < bound)
+
+The clock is ``now()`` or a similar call. A bound is an expression of the clock alone. A `ClockFilter` node stores its rows in the
+order of the compared value, and passes on those for which the condition changes as the bounds move. The other functions here
+bring comparisons into that form, and find the calls that cannot be brought into it. All work on DuckDB's syntax trees.
 """
 
 from dataclasses import replace
@@ -33,7 +37,7 @@ _OPERANDS = {"COMPARISON": ("left", "right"), "BETWEEN": ("input", "lower", "upp
 
 
 def list_clock_conditions(condition: Tree) -> list[Tree]:
-    """Return conditions for `plan_comparisons` that together equal one. ``now() BETWEEN a AND b`` needs two."""
+    """Split a condition into conjuncts for `plan_comparisons`. ``now() BETWEEN a AND b`` needs two."""
     has_two_values = condition["class"] == "BETWEEN" and any(map(columns_of, (condition["lower"], condition["upper"])))
     parts = _split_between(condition)["children"] if has_two_values else [condition]
     return [rewrite(part, _solve_for_time) for part in parts]
@@ -60,7 +64,7 @@ def normalize_comparisons(tree: Any) -> Any:
 
 
 def find_value_side(expression: Tree) -> str:
-    """Return "left" or "right" if an expression compares that side with only the clock; otherwise an empty text."""
+    """Return "left" or "right" if an expression compares that side with a bound; otherwise an empty text."""
     for side, other_side in (("left", "right"), ("right", "left")) if expression["class"] == "COMPARISON" else ():
         bound = expression[other_side]
         if reads_clock(bound) and not reads_rows(bound) and not reads_clock(expression[side]):
@@ -69,7 +73,10 @@ def find_value_side(expression: Tree) -> str:
 
 
 def find_continuous_calls(tree: Any) -> list[Tree]:
-    """Return the calls of the clock that are in no comparison with a `find_value_side`, outside of subqueries."""
+    """Return the calls of the clock that are not compared with a value of a row. Subqueries are skipped.
+
+    Such a call makes a result change continuously, as in ``now() - t``.
+    """
 
     def is_followed(part: Tree) -> bool:
         side = find_value_side(part)
@@ -123,7 +130,7 @@ def _solve_for_time(comparison: Tree) -> Tree | None:
 
 
 def plan_comparisons(builder: Builder, node: Node, condition: Tree) -> ClockFilter | None:
-    """Return the rows that meet a condition; None unless it compares only one value with the clock."""
+    """Return a filter of a node's rows by a condition; None unless it compares exactly one value with the clock."""
     terms = find(condition, lambda part: part["type"] not in _LOGICAL or not reads_clock(part))
     comparisons = list(filter(reads_clock, terms))
     if not comparisons or any(term["class"] not in _OPERANDS or find(term, is_subquery) for term in comparisons):

@@ -1,6 +1,10 @@
 """Plans the comparisons with the clock inside of expressions. Each becomes a flag: a column that a `ClockFilter` updates.
 
 sum(x) FILTER (t >= current_date)       becomes     ClockFilter(f = t >= bound) → sum(x) FILTER (f)
+
+The clock is ``now()`` or a similar call, and a bound is an expression of the clock alone. A `ClockFilter` with a flag passes on
+all rows, and replaces a row when its flag changes. A bound is stepping if it jumps, like the start of the day, and sliding if it
+moves continuously.
 """
 
 from collections.abc import Callable
@@ -28,9 +32,9 @@ from fluvial.stream_apps.plan.views.syntax import (
 def plan_flags(
     builder: Builder, node: Node, tree: Any, is_chosen: Callable[[Tree], bool] = lambda _: True
 ) -> tuple[Node, Any]:
-    """Return a node with flags, and a tree that reads them in the chosen expressions.
+    """Return a node with flags, and ``tree`` with these in the place of its comparisons, in parts where ``is_chosen``.
 
-    A comparison of another form keeps its call, and the view is refused.
+    A comparison that cannot become a flag keeps its call of the clock, for which a later check refuses the view.
     """
 
     def rewrite_chosen(change: Callable[[Tree], Tree]) -> Any:
@@ -68,5 +72,6 @@ def _plan_flag(builder: Builder, node: Node, comparison: Tree) -> tuple[ClockFil
 
 
 def _may_need_guard(builder: Builder, value: Tree) -> bool:
+    """Return whether computing a compared value might fail, so that it is wrapped in ``try``."""
     reads_only_times = all(is_time(builder.types[column]) for column in columns_of(value))
     return not (column_of(value) or reads_only_times or calls_function(value))

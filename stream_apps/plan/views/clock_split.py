@@ -3,7 +3,9 @@
 SELECT k, now() - max(t) AS age FROM r GROUP BY k       stores      SELECT k, max(t) AS max_t FROM r GROUP BY k
                                                         and reads   SELECT k, now() - max_t AS age FROM stored
 
-It only sees the syntax, so callers must bind the result.
+`clock_advice` shows the result to the user whose view was refused. An expression is continuous if it uses the clock other than by
+comparing it with a value of a row. The split works on DuckDB's syntax trees alone, so callers must bind the result to check its
+names and types.
 """
 
 import re
@@ -43,8 +45,8 @@ class ClockSplit:
     """The parts of the query of the view ``name``.
 
     Attributes:
-        stored: by name, the queries of materialized views. One that has the rows of the view keeps its name.
-        reading: the query that gives the view's result from these.
+        stored: by name, the queries of materialized views. The query that has the view's own rows keeps the view's name.
+        reading: the query that gives the view's result from the stored queries.
     """
 
     def __init__(self, name: str, query: Tree) -> None:
@@ -54,6 +56,10 @@ class ClockSplit:
         self.reading: Tree = self._split(query, [])
 
     def _split(self, tree: Any, common_tables: Sequence[Tree]) -> Any:
+        """Return a tree in which each continuous ``SELECT`` reads a new stored query.
+
+        ``common_tables`` are the visible ``WITH``s.
+        """
         if isinstance(tree, list):
             return [self._split(child, common_tables) for child in tree]
         if not isinstance(tree, dict) or "class" in tree:
@@ -78,7 +84,11 @@ class ClockSplit:
 
 
 class _SelectSplit:
-    """Divides one ``SELECT`` before the first of its clauses that changes with the clock."""
+    """Divides one ``SELECT`` before the first of its clauses that changes with the clock.
+
+    ``stored`` has the earlier clauses, and ``reading`` the rest. ``stores_same_rows`` says whether ``stored`` has a row for each
+    row of the result, because no filter, grouping or limit has moved.
+    """
 
     def __init__(self, query: Tree) -> None:
         query = _inline_outputs(query)
@@ -94,6 +104,7 @@ class _SelectSplit:
         self._select_columns(query["select_list"])
 
     def _move_clauses(self, query: Tree) -> None:
+        """Move the first continuous clause to the reading query, with the clauses that must follow it."""
         clauses = [query[clause] for clause in _AFTER_FROM]
         aggregates = find(clauses, is_aggregate)
         groups = query["group_expressions"]

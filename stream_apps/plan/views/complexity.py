@@ -2,6 +2,10 @@
 
 A short text can stand for a huge query: each mention of a view, a ``WITH`` query, an alias or a macro's argument is a copy of it.
 This counts the copies without making them.
+
+`ComplexityChecker` runs on each view before it is bound, and also has `check_deterministic` check materialized views. A term is
+one expression in the syntax tree. The two context managers improve errors: one turns an exhausted limit into a `PipelineError`,
+and the other names the view that reads a faulty saved query.
 """
 
 import re
@@ -96,7 +100,10 @@ class ComplexityChecker:
         self._is_for_workers = True
 
     def check_saved(self, view: View) -> None:
-        """Check a saved query, after all materialized views. Unless these read it, it need not be deterministic."""
+        """Check a saved query.
+
+        Call this after all materialized views: a query that none of them reads may be nondeterministic.
+        """
         self._is_for_workers = False
         self.check(view)
 
@@ -158,6 +165,7 @@ def _list_children(tree: Tree) -> list[Tree]:
 
 
 def _count_expanded_terms(tree: Tree, aliases: Mapping[str, int]) -> int:
+    """Return the terms of an expression once aliases and DuckDB's macros are expanded. ``aliases`` has their sizes."""
     if column := column_of(tree):
         return aliases.get(column.lower(), 1)
     terms = int("class" in tree)

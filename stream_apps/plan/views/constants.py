@@ -1,4 +1,9 @@
-"""Checks constants that the binder accepts, but with which a view would lose its rows: zones, units, and sizes of windows."""
+"""Checks the constants of a view that DuckDB's binder accepts, but that would fail or lose rows once the view runs.
+
+`check_constants` checks time zones, units of time and the sizes of windows. `check_constant_sizes` finds constants that need too
+much memory, such as ``range(1e10)``. It evaluates them in a metered query, which reports the size of each large value before
+building it. Both run when a view is bound.
+"""
 
 from contextlib import suppress
 from typing import Any
@@ -36,7 +41,7 @@ _TIME_FUNCTIONS = {
 
 
 def check_constants(view: View) -> None:
-    """Raise a `PipelineError` for the first such constant. The binder must have accepted the view."""
+    """Raise a `PipelineError` for the first invalid zone, unit or window size. The binder must have accepted the view."""
     for part in walk(parse_query(view.select)):
         if part.get("type") == "TABLE_FUNCTION":
             _check_window_sizes(view, part)

@@ -1,6 +1,10 @@
-"""Says in words what each node of a view does, and what a changed row costs there. It follows from the node's `Access`.
+"""Says in words what each node of a view does, and what a changed row costs there.
 
-A change makes the output dirty that lies within its mirrored reach, and computing that reads the reach of every input.
+`fluvial explain`, the API and the warnings about slow views use these texts, in which a node is called a step.
+
+The cost follows from the node's `Access` to each input: its scope (the columns in which rows must agree), its position (the
+column that orders a scope), and its reach (how far before and after its position an output row reads). A changed row affects the
+output rows whose reach includes it, and computing these reads their reach in every input.
 """
 
 from collections.abc import Iterable, Iterator
@@ -49,7 +53,8 @@ class Cost:
         grows_with: the rows whose number decides the cost; empty if it is constant.
         grows_with_history: whether no time limits these rows.
         is_rare: whether events in the order of their times usually cost less.
-        changed_inputs: the side of a join in which the row changes, and ``read_inputs`` those that are read.
+        changed_inputs, read_inputs: for a join, the input in which the row changes, and the input that is then read. Empty stands
+            for all inputs.
     """
 
     work: str
@@ -200,6 +205,7 @@ def _scope_cost(view: PlannedView, access: Access, inputs: tuple[Node, ...]) -> 
 
 
 def _join_cost(view: PlannedView, node: Recompute, side: int) -> Cost:
+    """Return the cost of a changed row in the input ``side`` of a join or subquery."""
     own = node.accesses[side]
     other = node.accesses[1 - side]
     change = f"a change of step {view.nodes.index(node.inputs[side]) + 1}"
@@ -224,6 +230,7 @@ def _join_cost(view: PlannedView, node: Recompute, side: int) -> Cost:
 
 
 def _read_all(view: PlannedView, cause: str, rows: str, access: Access) -> Cost:
+    """Return the cost of reading a whole scope. ``cause`` and ``rows`` are the subject and the object of its sentence."""
     rows += _describe_scope(view, access)
     has_time = any(is_time(view.types[column]) for column in access.scope)
     return Cost(f"{cause} reads all {rows}", f"the {rows}" if access.scope else f"all {rows}", not has_time)

@@ -1,4 +1,9 @@
-"""The DuckDB database in which views are planned, computed and audited. It has no access to files, network or extensions."""
+"""The DuckDB database in which views are planned, computed and audited. It has no access to files, network or extensions.
+
+Each such database defines fluvial's own functions: the window macros ``tumble``, ``hop`` and ``session``, the macros for time
+series and sketches, the functions that meter memory, and the user's Python functions. `MACRO_PARAMETERS` lists the parameters of
+each table macro.
+"""
 
 from typing import Any
 
@@ -8,7 +13,8 @@ from fluvial.stream_apps.plan.views.function_registry import install_functions
 from fluvial.stream_apps.plan.views.memory_meter import install_meter
 from fluvial.stream_apps.plan.views.series_macros import NEIGHBOUR_MACROS, SERIES_MACROS
 
-# These definitions are the meaning of windows. `tumble` replaces the bounds of earlier ones, so that it can roll them up.
+# These definitions are the meaning of windows. `tumble` replaces any window_start and window_end of its input, so that it can
+# roll up smaller windows.
 WINDOW_MACROS = """
 CREATE MACRO tumble(events, time_column, size) AS TABLE
 SELECT COLUMNS(lambda name: lower(name) NOT IN ('window_start', 'window_end')),
@@ -41,7 +47,7 @@ MACRO_PARAMETERS = {
 
 
 def open_database(memory_bytes: int, spill_folder: str = "") -> Any:
-    """Return a database in memory, with one thread."""
+    """Return a new database in memory, with one thread. Beyond ``memory_bytes``, it spills to ``spill_folder``, if any."""
     setup = f"SET GLOBAL arrow_large_buffer_size = true; {CREATE_BUILT_IN_MACROS} {WINDOW_MACROS}"
     database = connect_duckdb(f"{memory_bytes}B", spill_folder=spill_folder, setup=setup)
     install_meter(database)

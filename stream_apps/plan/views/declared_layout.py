@@ -1,10 +1,13 @@
-"""Chooses the layout of a view that has one of the options ``order``, ``time`` and ``bucket``.
+"""Chooses the layout of the Cassandra table of a view that has one of the options ``order``, ``time`` and ``bucket``.
 
     key = 'device', order = 'seen DESC'               → ((device), seen DESC, …)
     key = 'device', time = 'seen', bucket = 'day'     → ((device, day), seen DESC, …)
     order = 'uses DESC' … LIMIT 10                    → ((fluvial_shard), fluvial_place, …), with one shard
 
-Deployments store these layouts, so other choices would replace their tables.
+A layout is mainly the primary key, as on the right. A bucket is a day, month or year in the partition key. A shard number takes
+the place of the partition key if there is none. In a top N, the placed columns are the last columns of the order, which the
+primary key replaces by the row's rank, ``fluvial_place``, to avoid tombstones. Deployments store these layouts, so other choices
+would replace their tables.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,7 +22,7 @@ from fluvial.stream_apps.plan.views.top_rows import find_top, is_rank_of
 from fluvial.stream_apps.plan.views.traversal import list_nodes
 from fluvial.stream_apps.plan.views.truncations import Truncations
 
-# So many texts of the greatest length fit into the clustering columns.
+# This many texts of the maximum length fit into the clustering columns.
 MAX_ORDER_COLUMNS = 15
 
 
@@ -43,7 +46,7 @@ def resolve_order(view: View, types: Mapping[str, str]) -> Order:
 
 
 class LayoutChooser:
-    """Chooses for one view, from the ``result`` of its query before any rule. ``types`` are those of the nodes' columns."""
+    """Chooses the layout of one view, from the translated ``result`` of its query. ``types`` has the columns' SQL types."""
 
     def __init__(self, view: View, result: Relation, types: Mapping[str, str]) -> None:
         self._view = view
@@ -89,6 +92,7 @@ class LayoutChooser:
         return "month" if has_one_row_per_time and is_coarse(self._nodes, self._types, self._outputs[time]) else "day"
 
     def _has_own_bucket(self, layout: ViewLayout) -> bool:
+        """Return whether the view selects a column that is its bucket, so that the table needs no further one."""
         name = next((name for name in self._outputs if name.lower() == layout.bucket), None)
         if name is None or layout.time is None or layout.bucket is None:
             return False
@@ -107,7 +111,7 @@ class LayoutChooser:
         return True
 
     def _count_placed_columns(self, layout: ViewLayout) -> int:
-        """Return how many columns of the order follow those that tell the groups of a top N apart."""
+        """Return how many of the last columns of the order the rank replaces; 0 unless the view is a top N."""
         names = [name for name, _ in layout.order]
         partition = [name for name in layout.partition_key if name in self._outputs]
         for kept_count in range(len(names)):
@@ -120,5 +124,5 @@ class LayoutChooser:
         return 0
 
     def _is_top_within(self, names: Sequence[str]) -> bool:
-        """Return whether at most N rows agree in some columns."""
+        """Return whether the view is a top N, of which at most N rows agree in the columns ``names``."""
         return self._top is not None and set(self._top.accesses[0].scope) <= {self._outputs[name] for name in names}

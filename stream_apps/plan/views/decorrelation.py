@@ -4,6 +4,10 @@
 (SELECT avg(power) FROM readings r WHERE r.device = d.device)                       a total by device
 (SELECT power FROM readings r WHERE r.device = d.device AND power > d.rated)        the rows themselves
 (SELECT power FROM readings r WHERE … AND r.t <= d.t ORDER BY t DESC LIMIT 1)       the same, for an ASOF join
+
+The outer row is the row of the surrounding query, and the inner rows are those that the subquery reads. A key is an inner value
+that the subquery's ``WHERE`` equates with an outer value. `decorrelate` applies the subquery's grouping and limit to each key,
+and `subquery_joins` then builds the join. Queries and conditions are DuckDB's syntax trees, with resolved names.
 """
 
 from collections.abc import Mapping, Sequence
@@ -52,11 +56,11 @@ class Decorrelated:
     """The rows of a subquery for all outer rows.
 
     Attributes:
-        rows: those of all keys.
+        rows: the node with the subquery's rows for all keys.
         keys: the columns of ``rows`` that must equal values of the outer row.
-        equalities: these conditions.
-        conditions: what else one of ``rows`` and the outer row must meet.
-        items: the columns of the subquery, as expressions of both.
+        equalities: the conditions that equate ``keys`` with these values.
+        conditions: the other conditions that an inner row and the outer row must meet.
+        items: the columns of the subquery, as expressions of the inner and the outer row.
         is_total: whether it is an aggregate without groups, which also has a row for a key that ``rows`` lacks.
         is_nearest: whether it only has the row that is nearest by its single condition, which is an inequality.
     """
@@ -77,7 +81,10 @@ class Decorrelated:
 
 @dataclass(frozen=True, slots=True)
 class Inequality:
-    """A condition that compares a ``value`` of the inner rows with a ``bound`` from the outer row."""
+    """A condition that compares a ``value`` of the inner rows with a ``bound`` from the outer row.
+
+    ``admits_greater`` says that values above the bound pass, and ``is_strict`` that the bound itself does not.
+    """
 
     value: Tree
     bound: Tree
@@ -86,7 +93,10 @@ class Inequality:
 
 
 def decorrelate(builder: Builder, rows: Node, query: Tree, conditions: Sequence[Tree]) -> Decorrelated | None:
-    """Return the rows of a subquery; None if it must be run for each outer row. The arguments are those of `Correlated`."""
+    """Return the rows of a subquery for all keys; None if it must be run for each outer row.
+
+    ``rows`` is the node that ``query`` reads, and ``conditions`` are the parts of its ``WHERE`` that ``rows`` does not apply.
+    """
     is_distinct = any(modifier["type"] == "DISTINCT_MODIFIER" for modifier in query["modifiers"])
     has_further_steps = find(query, lambda part: is_window(part) or is_subquery(part) or is_unnesting(part))
     if is_distinct or has_further_steps or query["qualify"] or find(list(conditions), is_aggregate):
@@ -103,7 +113,7 @@ def decorrelate(builder: Builder, rows: Node, query: Tree, conditions: Sequence[
 
 
 def find_inequality(builder: Builder, rows: Node, condition: Tree) -> Inequality | None:
-    """Return the parts of a condition that admits the start or the end of an order of the inner rows."""
+    """Return the parts of a condition such as ``inner.t <= outer.t``; None for any other form."""
     kind = condition["type"].removesuffix("OREQUALTO")
     if kind not in ("COMPARE_GREATERTHAN", "COMPARE_LESSTHAN"):
         return None

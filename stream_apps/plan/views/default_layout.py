@@ -4,7 +4,9 @@
     SELECT country, count(*) FROM orders GROUP BY ALL                        → ((country), …)
     SELECT amount FROM orders                                                → ((fluvial_shard), …)
 
-Deployments have stored these layouts, so the choices must not change.
+A layout is mainly the primary key, as on the right. The view's key becomes the partition key. A view with a time also gets a
+bucket there, which is the day or the month. Without a key, a shard number spreads the rows over partitions. Deployments have
+stored these layouts, so the choices must not change.
 """
 
 import re
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
 # Readers ask for each shard of a time bucket, but scan a table without buckets.
 SHARDS_PER_BUCKET = 16
 SHARDS_PER_TABLE = 4096
-# So many parts of the greatest length fit into a partition key.
+# This many columns of the maximum length fit into a partition key.
 MAX_KEY_COLUMNS = 60
 _HOURS_OR_LONGER = re.compile(r"(date_trunc|time_bucket)\([^,]*(hour|day|week|month|quarter|year)", re.IGNORECASE)
 

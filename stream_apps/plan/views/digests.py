@@ -1,10 +1,11 @@
-"""The stored form of a plan, whose digest says whether a view can continue from a checkpoint.
+"""Computes the digest of a plan: the hash that says whether a view can continue from a checkpoint.
 
-Another digest for the same statement forces a rebuild. So the texts in this file never change.
-Nobody sees them, and classes and messages can change without them.
+`as_stored` turns nodes into plain values, and their text is hashed. Another digest for the same query forces a rebuild, so the
+texts in this file never change, not even their faulty grammar. No user sees them. They exist so that classes and messages can be
+renamed without changing a digest.
 
-The names, order and defaults of the fields of these classes are stored too. Fields that have their default are left out, so
-adding one changes no digest.
+The names, order and defaults of the fields of `STORED_CLASSES` are hashed too. Fields that have their default are left out, so
+adding a field changes no digest.
 """
 
 import hashlib
@@ -52,7 +53,8 @@ STORED_CLASSES: Mapping[type, str] = {
 _STORED_FIELDS = {
     kind: [(field.name, field.default) for field in fields(kind) if field.repr] for kind in STORED_CLASSES
 }
-# Digests have these texts as part of a node's kind. Further obstacles need no entry.
+# An obstacle is the reason why a query runs as one node. Digests have these texts in that node's kind. New obstacles need no
+# entry.
 _STORED_OBSTACLES = {
     Obstacle.AMBIGUOUS_ALIAS: "of a name that is a column and an alias in a correlated subquery",
     Obstacle.ARGUMENT_NAME: "of a function that reads the name of its argument",
@@ -87,7 +89,11 @@ _STORED_OBSTACLES = {
 
 
 def digest_plan(parts: Sequence[object], column_types: Mapping[str, str]) -> str:
-    """Return a digest of the parts of a plan. Their columns count by type and by the order in which they appear."""
+    """Return a digest of the parts of a plan. Columns count by their type and their order of appearance, not by name.
+
+    The names of Python functions can end in a suffix for the definitions that they use. Such suffixes are hashed apart, into a
+    suffix of the result.
+    """
     numbers: dict[str, int] = {}
 
     def renumber(match: re.Match[str]) -> str:

@@ -1,10 +1,12 @@
-"""Finds the order of a view's rows in its query.
+"""Finds the order in which readers should show a view's rows, from the ``ORDER BY`` or the ranking in its query.
 
 SELECT shop, sum(x) AS total … ORDER BY sum(x) DESC LIMIT 3                  total descending
 SELECT shop, item, rank() OVER (PARTITION BY shop ORDER BY x) AS place …     shop, place
 SELECT shop, x … QUALIFY row_number() OVER (PARTITION BY shop ORDER BY x) <= 3     shop, x
 
 An order ends before its first expression that is no column of the view, because the table does not have its values.
+
+The functions take DuckDB's syntax tree of a query, and in ``columns`` the names of its result columns.
 """
 
 from collections.abc import Sequence
@@ -36,7 +38,7 @@ def find_order_by(query: Tree, columns: Sequence[str]) -> list[SortKey]:
 def find_unselected_order(query: Tree, columns: Sequence[str]) -> int | None:
     """Return the position, from 1, of the first expression in the outer ``ORDER BY`` that is none of the columns.
 
-    That of ``DISTINCT ON`` does not count, because its last expressions only choose a row.
+    The order of a ``DISTINCT ON`` does not count, because its last expressions only choose a row.
     """
     modifiers = query["modifiers"]
     if any(modifier.get("distinct_on_targets") for modifier in modifiers):

@@ -4,13 +4,14 @@ To remove a row from a total, a view evaluates the row's expressions again. Even
 new time zone rules, and the removal would then change the wrong group. So a state belongs to one version. Checkpoints and
 the record of rebuilds store it with the digest, such as ``3b4ea414373efac6+duckdb-2.0.2``.
 
-A state that has results of expired events cannot be computed again, so `fluvial apply` hands it to the installed version.
+A state that has results of expired events cannot be computed again, so `fluvial apply` keeps it, and only gives it the digest of
+the installed version.
 """
 
 from fluvial.errors import CheckpointError
 
 _SEPARATOR = "+duckdb-"
-# The version that a digest without one stands for. It does not follow the pin.
+# The version that a digest without one stands for. It stays the same when the required version of DuckDB changes.
 _IMPLIED_VERSION = "2.0.1"
 
 

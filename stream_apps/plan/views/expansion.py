@@ -1,6 +1,9 @@
 """Turns the text of each view into plain SQL, which is all that the planner, the audit and the readers know.
 
-It expands macros, applies the list of columns, and chooses open orders. A view that has none of these keeps its text.
+`ViewExpander` replaces calls of macros by their bodies, and applies the column names of ``CREATE VIEW v (a, b)``. It also adds an
+``ORDER BY`` to each open order: a place such as ``list(x)`` or ``LIMIT 3``, where SQL allows any order. A view that has none of
+these keeps its text. Errors in the new text still point to the user's text. If earlier releases chose other orders, the view also
+gets their text, as ``former_text``.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -20,7 +23,7 @@ from fluvial.stream_apps.plan.views.syntax import Tree, parse_query, walk
 
 
 def order_macros(macros: Sequence[Macro], functions: Collection[str] = ()) -> dict[str, Macro]:
-    """Return macros by their names in lower case, each after those that it calls. ``functions`` are those in Python.
+    """Return macros by their names in lower case, each after those that it calls. ``functions`` has the Python functions.
 
     Raises:
         PipelineError: a name is taken, or macros call each other in a cycle.
@@ -56,7 +59,10 @@ def find_called_names(selects: Sequence[str]) -> set[str]:
 
 
 class ViewExpander:
-    """Expands views in any order. ``macros`` are those of `order_macros`, and the names of columns are in lower case."""
+    """Expands views, in any order.
+
+    ``macros`` is the result of `order_macros`. ``table_columns`` has the columns of each table, with all names in lower case.
+    """
 
     def __init__(
         self, views: Sequence[View], macros: Mapping[str, Macro], table_columns: Mapping[str, Sequence[str]]

@@ -1,4 +1,9 @@
-"""Applies conditions as early as possible, so that rows which they drop are neither computed, nor sent, nor stored."""
+"""Applies conditions as early as possible, so that rows which they drop are neither computed, nor sent, nor stored.
+
+Conditions are DuckDB's syntax trees. A plain condition becomes a `Map` node, and can turn a ranking into a top N. A comparison
+with the clock, such as ``t < now()``, becomes a `ClockFilter` node. That either drops rows, or adds the result of the comparison
+as a boolean column, called a flag.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -13,7 +18,7 @@ from fluvial.stream_apps.plan.views.windows import limit_ranking
 
 
 def plan_filter(builder: Builder, node: Node, conditions: Sequence[Tree]) -> Node:
-    """Return the rows for which all conditions are true.
+    """Return the rows of a node for which all conditions are true. Conditions move before computed columns if they can.
 
     In ``FROM (SELECT kind, text::INT FROM t) WHERE kind = 'number'``, the condition keeps the cast from failing, as in DuckDB.
     """
@@ -27,7 +32,10 @@ def plan_filter(builder: Builder, node: Node, conditions: Sequence[Tree]) -> Nod
 
 
 def filter_here(builder: Builder, node: Node, conditions: Sequence[Tree]) -> Node:
-    """Like `plan_filter`, but after the node. The clock comes last, because its filter stores all rows that reach it."""
+    """Return the rows of a node for which all conditions are true, without moving any condition before that node.
+
+    Comparisons with the clock come last, because their filter stores all rows that reach it.
+    """
     node = builder.filter(node, [condition for condition in conditions if not reads_clock(condition)])
     for condition in filter(reads_clock, conditions):
         for part in list_clock_conditions(condition):

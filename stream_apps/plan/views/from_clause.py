@@ -1,4 +1,10 @@
-"""Plans the ``FROM`` of a query: tables, subqueries, joins, ``unnest`` and the macros for windows."""
+"""Plans the ``FROM`` of a query: tables, subqueries, joins, ``unnest`` and the macros for windows.
+
+The functions take parts of DuckDB's syntax tree, and return a `Relation`: a node together with its fields, which are the user's
+names for its columns. ``where`` is a list with the conjuncts of the query's ``WHERE``. A function removes from that list the
+conditions that it applies, and the caller applies the rest. A lateral table is one that reads columns of the tables to its left,
+and so is computed for each of their rows.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -44,8 +50,8 @@ class Correlated:
     Attributes:
         node: the rows that it reads.
         query: the subquery with resolved names, over ``__input1``.
-        conditions: what such a row and the outer row must meet for it to be read.
-        names: those of its columns; empty for an expression without an alias.
+        conditions: what a row of ``node`` and the outer row must meet for the subquery to read that row.
+        names: the name of each of its columns; an empty text for an expression without an alias.
         decorrelated: its rows for all outer rows, if a join can take its place.
     """
 
@@ -57,7 +63,7 @@ class Correlated:
 
 
 class Subqueries(Protocol):
-    """See `SubqueryPlanner`, which in turn plans a ``FROM``."""
+    """The methods of `SubqueryPlanner` that this module needs. That class imports this module to plan its own ``FROM``."""
 
     def plan_correlated(self, query: Tree, outer: Namespace) -> Correlated: ...
 
@@ -131,7 +137,7 @@ def _select_all(table: Tree) -> Tree:
 
 
 def _plan_tumble(environment: Environment, call: Tree, alias: str, where: list[Tree]) -> Relation:
-    """Return the nodes that ``time_bucket`` would give: the conditions of ``where`` come first, as far as they can."""
+    """Plan ``tumble()`` as a computed ``time_bucket``, after the conditions of ``where`` that do not read its bounds."""
     builder = environment.builder
     events = environment.plan_table(tables_in(call)[0])
     namespace = Namespace(events.fields)
@@ -147,6 +153,7 @@ def _plan_tumble(environment: Environment, call: Tree, alias: str, where: list[T
 
 
 def _plan_macro(environment: Environment, call: Tree) -> Relation:
+    """Plan ``hop()``, ``session()``, or a macro of time series that pairs each reading with its neighbours."""
     builder = environment.builder
     events = environment.plan_table(tables_in(call)[0])
     namespace = Namespace(events.fields)
@@ -174,7 +181,7 @@ def _list_parts(key: Tree) -> list[Tree]:
 
 
 def take_conditions(builder: Builder, fields: Sequence[Field], conditions: list[Tree]) -> list[Tree]:
-    """Remove the conditions that name only some fields from a list, and return them resolved."""
+    """Remove from ``conditions`` those that name only ``fields``, and return them with their names resolved."""
     namespace = Namespace(tuple(fields))
     taken = []
     for condition in list(conditions):
@@ -304,6 +311,7 @@ def _list_aliases(table: Tree) -> set[str]:
 
 
 def _pair_common_fields(join: Tree, left: Relation, right: Relation) -> list[tuple[Field, Field]]:
+    """Return the left and the right field of each column that ``USING`` or ``NATURAL`` equates."""
     names = join["using_columns"]
     if join["ref_type"] == "NATURAL":
         names = [one.name for one in left.fields if not one.is_hidden and find_fields(right.fields, one.name)]
@@ -316,7 +324,7 @@ def _pair_common_fields(join: Tree, left: Relation, right: Relation) -> list[tup
 def _plan_right_side(
     environment: Environment, left: Relation, table: Tree, kind: str
 ) -> tuple[Relation, str, Correlated | None]:
-    """Return the right side of a join. If it is computed for each left row, also its SQL, and its plan if it reads a table."""
+    """Return the right side of a join, its SQL if it is lateral, and its plan if it is lateral and reads a table."""
     if kind not in ("INNER", "LEFT") or table["type"] not in ("SUBQUERY", "TABLE_FUNCTION"):
         return plan_from(environment, table, []), "", None
     builder = environment.builder

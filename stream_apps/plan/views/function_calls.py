@@ -1,4 +1,8 @@
-"""Checks the Python functions of a deployment, and lets queries call them by their stored names."""
+"""Checks the Python functions of a deployment, and lets queries call them by their stored names.
+
+The stored name of a function includes a digest of its code. Plans use that name instead of the declared one, so changing a
+function changes the plans that call it.
+"""
 
 from collections.abc import Iterable
 from typing import Any
@@ -46,7 +50,7 @@ def is_built_in(name: str) -> bool:
 
 
 def _is_callable(name: str) -> bool:
-    """The parser takes words such as ``coalesce`` and ``if`` for syntax."""
+    """Return whether a name parses as a plain call. The parser takes words such as ``coalesce`` and ``if`` for syntax."""
     try:
         return all(
             function_of(parse_expression(f"{name}({arguments})")) == name for arguments in ("a", "a, b", "a, b, c")
@@ -80,7 +84,7 @@ def define_functions(connection: Any, functions: Iterable[Function[..., Any]]) -
 
 
 def parse_view(view: View) -> Tree:
-    """Return the query of a view, with the stored names of its functions. Its columns keep their names."""
+    """Return the syntax tree of a view's query, with the stored names of its functions. Its columns keep their names."""
     query = parse_query(view.select)
     stored_names = {function.name.lower(): function.stored_name for function in view.functions}
 

@@ -1,7 +1,8 @@
-"""The Python functions of this process, and how its databases call them.
+"""Registers the user's Python functions in the DuckDB databases of this process, and reports the errors of their calls.
 
 Databases are shared by all declarations of a process, and an earlier version of a view can run beside the present one. So a
-database knows functions only by their stored names, which mean the same code for ever.
+database knows functions only by their stored names, which include a digest of the code, and so never change their meaning. A
+shortage of memory is reported apart from other errors, because it is not the fault of a row.
 """
 
 import errno
@@ -47,7 +48,10 @@ def register_function(function: Function[..., Any]) -> None:
 
 
 def install_functions(database: Any) -> Any:
-    """Define the registered functions that a database lacks, and return it. It must have one thread, and be no cursor."""
+    """Define the registered functions that a database lacks, and return the database.
+
+    It must have one thread, and be a connection rather than a cursor.
+    """
     if _functions and _installed_counts.get(database, 0) < len(_functions):
         with _lock:
             for function in list(_functions.values())[_installed_counts.get(database, 0) :]:
@@ -77,11 +81,11 @@ def _call_in_statement(name: str, columns: Sequence[pa.ChunkedArray], kind: pa.D
 def call_explaining_errors(
     function: Function[..., Any], columns: Sequence[pa.ChunkedArray], kind: pa.DataType
 ) -> pa.Array:
-    """Like `call_function`.
+    """Call a function for some columns, and return its results as an array of the Arrow type ``kind``.
 
     Raises:
         FunctionError: it fails for these arguments.
-        ViewMemoryError: it has run out of memory, which says nothing about them.
+        ViewMemoryError: the function has run out of memory, which does not mean that the arguments are invalid.
     """
     try:
         return call_function(function, columns, kind)
@@ -108,7 +112,7 @@ def _is_out_of_memory(error: BaseException) -> bool:
 
 @contextmanager
 def watch_memory() -> Iterator[None]:
-    """Run statements in this thread.
+    """Detect the Python functions that run out of memory in the statements which this thread runs in the block.
 
     Raises:
         ViewMemoryError: a function has run out of memory, even if ``TRY`` or the optimizer has hidden that.

@@ -1,4 +1,8 @@
-"""Calls a Python function for the Arrow arrays of DuckDB, and checks what it returns."""
+"""Calls a Python function for the Arrow arrays of DuckDB, and checks what it returns.
+
+A function either takes whole arrays, or is called for each row with Python values. In the second case, a row with a null for a
+parameter that is not optional gives null without a call. ``kind`` is always an Arrow type.
+"""
 
 from collections.abc import Iterable, Sequence
 from datetime import date, datetime, time, timedelta
@@ -11,7 +15,7 @@ import pyarrow as pa
 
 from fluvial.stream_apps.declare.sql.functions import Function
 
-# As DuckDB compares intervals.
+# DuckDB also counts a month as 30 days when it compares intervals.
 _DAYS_PER_MONTH = 30
 _CLASSES = (
     (pa.types.is_boolean, bool),

@@ -3,6 +3,9 @@
 readings ─┬─ hours ─┬─ days ── top_days        one group
           │         └─ peaks
           └─ latest                            another, which can run in a second thread
+
+A view's parts are its own plan and the plans of the views whose changes it takes. Views that share a part, directly or not, form
+a group. The worker's `ViewGraph` uses this module to find the vertices and the groups.
 """
 
 from collections.abc import Iterable
@@ -12,7 +15,10 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 class Vertex(NamedTuple):
-    """Names a plan. While a view is changed, it has two. An edit can renumber ``outputs`` and keep the digest."""
+    """Identifies one plan of a view. While an edit is rolled out, the view has two vertices.
+
+    ``outputs`` has the generated names of its result columns. An edit can change these and keep the digest.
+    """
 
     name: str
     digest: str
@@ -20,7 +26,7 @@ class Vertex(NamedTuple):
 
 
 def number_groups(views: Iterable[PlannedView], topic: str) -> dict[str, int]:
-    """Return a number for the name of each vertex. It is equal for those that are connected, in any of their plans."""
+    """Return the number of each view's group, by name. Views that are connected in any of their plans share a number."""
     groups: dict[str, int] = {}
     for number, view in enumerate(views):
         connected = {groups.setdefault(part.name, number) for part in list_parts(view, topic)}

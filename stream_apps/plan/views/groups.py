@@ -1,4 +1,8 @@
-"""The two parts of a plain aggregate: a map that computes its arguments, and a node that reads whole groups."""
+"""Builds the two nodes of a plain aggregate: a map that computes its arguments, and a node that reads whole groups.
+
+The second node is the general way to aggregate: after a change, it computes the group again from all its stored rows. Rules may
+later replace it by cheaper totals. ``groups`` and ``calls`` are syntax trees of the ``GROUP BY`` and of the aggregates.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,7 +18,7 @@ def compute_arguments(
 ) -> tuple[Node, list[str], list[Tree]]:
     """Return a node with further columns, the column of each group, and the calls with columns as their arguments.
 
-    Arguments are computed beforehand, so that a failing one costs its own row and not the group.
+    Arguments are computed beforehand, so that an error loses only its own row, and not the whole group.
     """
     arguments = [part for call in calls for part in find(list(call.values()), _can_vary)]
     node, columns = builder.compute(node, [*groups, *arguments])
@@ -28,14 +32,17 @@ def _can_vary(expression: Tree) -> bool:
 
 
 def print_group_by(sets: Sequence[Sequence[str]], added: Sequence[str]) -> str:
-    """Return the clause for some grouping sets, each with further columns."""
+    """Return the ``GROUP BY`` clause for some grouping sets, with the columns ``added`` in each set."""
     return f"GROUP BY GROUPING SETS ({', '.join('(' + ', '.join((*added, *columns)) + ')' for columns in sets)})"
 
 
 def recompute_groups(
     builder: Builder, node: Node, key: tuple[str, ...], sets: Sequence[Sequence[str]], results: dict[str, str]
 ) -> Recompute:
-    """Return a node that reads all rows of each changed group. ``results`` has the aggregate of each column."""
+    """Return a node that reads all rows of each changed group.
+
+    ``key`` has the columns of all grouping ``sets``, and ``results`` has the SQL of the aggregate for each result column.
+    """
     common = [column for column in key if all(column in columns for columns in sets)]
     access = builder.choose_access(common)
     node = gather(node, access.scope)

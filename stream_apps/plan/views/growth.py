@@ -1,4 +1,7 @@
-"""Estimates how the rows of each node develop while events arrive. Only warnings and explanations depend on it."""
+"""Estimates which nodes of a view accumulate rows while events arrive, and which nodes a typical event changes.
+
+The estimate follows from the plan alone. Only warnings and explanations depend on it.
+"""
 
 from dataclasses import dataclass, field
 
@@ -17,7 +20,7 @@ _GREATER_OPERANDS = {
 
 @dataclass(frozen=True, slots=True)
 class Growth:
-    """Nodes of a view, and of the views that it scans.
+    """Three sets of nodes, among those of a view and of the views that it scans.
 
     Attributes:
         growing: those whose rows accumulate over time.
@@ -53,6 +56,7 @@ def _has_one_match(node: Node) -> bool:
 
 
 def _has_timeless_groups(view: PlannedView, node: Node) -> bool:
+    """Return whether a node aggregates by groups without a time, whose number is assumed to stay bounded."""
     if not isinstance(node, Recompute) or node.kind not in ("aggregate", "merge", "total", "top"):
         return False
     groups = node.accesses[0].scope if node.kind == "top" else node.traits.key
@@ -72,6 +76,7 @@ def _is_bounded_subquery(node: Node) -> bool:
 
 
 def _drops_old_rows(node: Node) -> bool:
+    """Return whether a node is a filter on the clock that every row eventually fails."""
     if not isinstance(node, ClockFilter) or node.flag:
         return False
     condition = parse_query(node.clauses)["where_clause"]

@@ -2,6 +2,10 @@
 
 With ``price(product) AS (SELECT price FROM products WHERE id = product)``, the call ``price(id)`` must not compare a product's
 id with itself. DuckDB avoids that in a select list, by adding the name of the table. Elsewhere it confuses them silently.
+
+Such a column is hidden: a name inside the macro's body shadows it. The expansion of macros qualifies the columns of an argument
+where DuckDB does, and refuses a call in which a column is still hidden. A `Scope` here says which tables and lambda parameters
+are visible at one place of DuckDB's syntax tree.
 """
 
 from collections.abc import Iterator, Mapping
@@ -13,7 +17,7 @@ from fluvial.stream_apps.plan.views.syntax import Tree, find, parse_expression, 
 
 
 def has_own_names(body: Tree) -> bool:
-    """Return whether the body of a macro could hide a column."""
+    """Return whether the body of a macro has a subquery or a lambda function, whose names could hide a column."""
     return any(part.get("class") == "SUBQUERY" or list_lambda_parameters(part) for part in walk(body))
 
 
@@ -43,7 +47,7 @@ def _begins_with_table(column: Tree, source: Tree) -> bool:
 
 
 def _find_column(source: Tree, column: Tree, scope: Scope) -> Tree | None:
-    """Return a column with the name of its table in a ``FROM``; as it is if several have it, and None if none has."""
+    """Return a column, qualified by its table in the ``FROM`` ``source``; unchanged if several have it, None if none has."""
     name = column["column_names"][0].lower()
     if source["type"] != "JOIN":
         if name not in scope.list_columns(source):
@@ -70,6 +74,8 @@ def find_hidden_column(body: Tree, arguments: Mapping[str, Tree], scope: Scope) 
 
 
 class _HiddenColumnFinder(ScopedRewriter):
+    """Walks the body of a macro, and collects the columns of arguments that the body defines where it uses them."""
+
     def __init__(self, arguments: Mapping[str, Tree]) -> None:
         self._arguments = arguments
         self.hidden_columns: list[Tree] = []
@@ -87,6 +93,7 @@ class _HiddenColumnFinder(ScopedRewriter):
 
 
 def _list_free_columns(expression: Tree) -> Iterator[Tree]:
+    """Yield the columns in an expression that are no parameters of its own lambda functions."""
     for part in find(expression, lambda part: part["class"] == "COLUMN_REF" or bool(list_lambda_parameters(part))):
         if parameters := list_lambda_parameters(part):
             yield from (
@@ -97,6 +104,7 @@ def _list_free_columns(expression: Tree) -> Iterator[Tree]:
 
 
 def _is_defined(column: Tree, scope: Scope) -> bool:
+    """Return whether the first name of a column reference is a lambda parameter, a table or a column in a scope."""
     name, *others = map(str.lower, column["column_names"])
     if name in scope.parameters or any(_begins_with_table(column, source) for source in scope.sources):
         return True

@@ -1,4 +1,8 @@
-"""Which columns of a view can have an id: unchanged, or inside a computed value."""
+"""Finds the columns of a view that can contain an id, such as that of a person who is to be erased.
+
+``field`` is the name of the tables' column with the id. The functions follow it through the view's outline, and find the columns
+that copy it and the key columns that are computed from it.
+"""
 
 from fluvial.stream_apps.plan.views.nodes import Map, Recompute, Scan, columns_in
 from fluvial.stream_apps.plan.views.planned import PlannedView

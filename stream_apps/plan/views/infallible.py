@@ -1,4 +1,8 @@
-"""Recognises common expressions that fail for no row. A rule may move these without changing the dead letters."""
+"""Recognises common expressions that fail for no row.
+
+A row for which an expression fails becomes a dead letter. So a rule may only move an expression to where it sees other rows, such
+as before a join, if it cannot fail. The checks are conservative: they return False for anything that they do not know.
+"""
 
 import re
 
@@ -49,12 +53,15 @@ def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
 
 
 def is_safe_condition(builder: Builder, node: Node, condition: Tree) -> bool:
-    """Like `cannot_fail`, which the digests of stored plans depend on, but it also knows ``IN``, ``LIKE`` and narrow decimals."""
+    """Return whether a condition is boolean and fails for no row, according to `is_safe_value`."""
     return builder.list_types([node], [condition]) == ["BOOLEAN"] and is_safe_value(builder, node, condition)
 
 
 def is_safe_value(builder: Builder, node: Node, expression: Tree) -> bool:
-    """Like `is_safe_condition`, for an expression of any type."""
+    """Return whether an expression fails for no row. Beyond `cannot_fail`, this knows ``IN``, ``LIKE`` and small decimals.
+
+    `cannot_fail` must not learn these, because the digests of stored plans depend on its answers.
+    """
     if cannot_fail(builder, node, expression):
         return True
     unifies_types = expression["class"] in ("COMPARISON", "BETWEEN") or expression["type"] in _OF_ONE_TYPE

@@ -9,6 +9,9 @@ becomes, with the sort keys ``fluvial_order_0`` and ``fluvial_order_1``,
 
 The first key keeps the items of a list together if a group has several lists. A view or a ``WITH`` query is copied into its
 reader, so that others don't see the added columns.
+
+`open_orders` uses the keys to sort aggregates such as ``list(stop)``. The functions work on DuckDB's syntax trees. A `Scope` here
+says which tables and ``WITH`` queries are visible at one place of such a tree.
 """
 
 from collections.abc import Collection, Sequence
@@ -49,7 +52,10 @@ class NumberedSource:
 
 
 class ItemNumberer:
-    """Adds the positions of items to the queries of one view. It does not copy the views with the ``stored_names``."""
+    """Adds the positions of items to the queries of one view.
+
+    ``stored_names`` are the views that are read from Cassandra. Their queries are not copied, so their items get no positions.
+    """
 
     def __init__(self, stored_names: Collection[str]) -> None:
         self._stored_names = stored_names
@@ -70,7 +76,7 @@ class ItemNumberer:
         return self._number_table(source, columns, scope) if columns else NumberedSource(source)
 
     def _number_join(self, join: Tree, paths: set[_Path], scope: Scope) -> NumberedSource:
-        """The rows that an item finds in another table have the position of that item."""
+        """Number both sides of a join. The rows that an item finds in another table get the position of that item."""
         links = _list_paths([join["condition"]]) | {(name.lower(),) for name in join["using_columns"]}
         sides = {}
         for side, other in (("left", "right"), ("right", "left")):
@@ -82,6 +88,7 @@ class ItemNumberer:
         return NumberedSource(join | sources, (*sides["left"].keys, *sides["right"].keys))
 
     def _number_function(self, table: Tree, columns: set[str], scope: Scope) -> NumberedSource:
+        """Number the items of an ``unnest`` in ``FROM``, by ``WITH ORDINALITY``."""
         item, *_ = scope.list_columns(table)
         if item not in columns or not _unnests_once(table["function"]):
             return NumberedSource(table)
@@ -96,6 +103,7 @@ class ItemNumberer:
         return NumberedSource(numbered, (_fill(_LIST_KEY, table["function"]), position))
 
     def _number_table(self, table: Tree, columns: set[str], scope: Scope) -> NumberedSource:
+        """Number the items in a subquery, view or ``WITH`` query, by adding the sort keys to its select list."""
         name = table.get("table_name", "").lower()
         is_stored = name in self._stored_names and name not in scope.common_tables
         subquery = None if is_stored else _as_subquery(table, scope)

@@ -1,10 +1,15 @@
 """Plans joins, and subqueries in expressions. The scope is what both sides must have in common.
 
-One side is the anchor: an output row has the position of its row there. A change of the anchor costs its own matches.
+One side is the anchor: an output row has the position of its row there. A changed row of the anchor only reads its own matches.
 
     a JOIN b ON a.k = b.k                                      scope k; all rows of b
     … AND b.t BETWEEN a.t AND a.t + INTERVAL 1 MINUTE          scope k, position t; the next minute of b
     a ASOF JOIN b ON a.k = b.k AND a.t >= b.t                  scope k, position t; one row of b before
+
+Each input gets an `Access`: the scope is the join key, the position is the column that orders the rows of one key, and the reach
+says how far from the anchor's position matches can be. Both sides are repartitioned by the key unless they are already
+partitioned alike. An inner join on equal keys becomes a `DeltaJoin`, which stores no output. Conditions are DuckDB's syntax
+trees.
 """
 
 from collections.abc import Mapping, Sequence
@@ -167,7 +172,10 @@ def plan_subquery(builder: Builder, outer: Node, inner: Node, expression: Tree, 
 def plan_lateral(
     builder: Builder, inputs: tuple[Node, Node], results: Mapping[str, str], clauses: str, conditions: Sequence[Tree]
 ) -> Node:
-    """Return a statement that extends each row of the first input, from the rows of the second which meet the conditions."""
+    """Return a node that extends each row of the first input, from the rows of the second that meet the conditions.
+
+    ``results`` has the SQL of each new column, and ``clauses`` the node's statement from ``FROM`` on.
+    """
     sides = _gather_sides(builder, *inputs, conditions)
     subquery = Recompute(
         kind="subquery",
@@ -182,6 +190,7 @@ def plan_lateral(
 
 
 def _gather_sides(builder: Builder, left: Node, right: Node, conditions: Sequence[Tree]) -> _Sides:
+    """Compute the join keys that the conditions equate, and bring the rows with equal keys into the same partition."""
     pairs = []
     others = []
     for condition in conditions:
@@ -241,7 +250,7 @@ def _access_interval(builder: Builder, sides: _Sides, anchor: int) -> list[Acces
 
 
 def _spread_ties(accesses: Sequence[Access], anchor: int) -> list[Access]:
-    """Return accesses with which the many rows of one date need not be joined at once."""
+    """Return accesses that spread the anchor's equal times over a millisecond, so they need not be joined at once."""
     return [
         replace(access, spread=_SPREAD_US)
         if side == anchor
@@ -251,6 +260,7 @@ def _spread_ties(accesses: Sequence[Access], anchor: int) -> list[Access]:
 
 
 def _access_by_key(sides: _Sides, anchor: int) -> list[Access]:
+    """Return accesses with which each row of the anchor reads all rows of the other side that have its key."""
     return [
         Access(key, ID) if side == anchor else Access(key, None, WHOLE_SCOPE, WHOLE_SCOPE)
         for side, key in enumerate(sides.keys)
@@ -258,6 +268,7 @@ def _access_by_key(sides: _Sides, anchor: int) -> list[Access]:
 
 
 def _access_nearest(builder: Builder, sides: _Sides) -> list[Access]:
+    """Return the accesses of an ``ASOF`` join, in which a left row reads the one nearest row on the right."""
     bounds = list(find_time_orders(builder.types, sides.others))
     if len(sides.others) != 1 or len(bounds) != 1 or bounds[0][2]:
         return _access_by_key(sides, 0)

@@ -1,4 +1,4 @@
-"""Finds the rows that no other row of their key exceeds by looking up the maximum, so that a new row need not meet all others.
+"""A rule for "the latest row of each key" as an anti join: it looks up the maximum, instead of comparing all pairs of rows.
 
 readings a ANTI JOIN readings b ON a.k = b.k AND b.t > a.t       becomes a join with the maximum of t, on k and t
 
@@ -20,7 +20,11 @@ from fluvial.stream_apps.plan.views.traversal import before_exchange, list_nodes
 
 
 def simplify_existence_test(builder: Builder, node: Node) -> Node:
-    """Replace a join of an unpruned plan that only asks whether a row has a match, by more than equal keys."""
+    """Replace a join that only asks whether a row has a match, and has a condition besides its equal keys.
+
+    If the join does not look for the latest rows, its second input is still reduced to one match for each key where possible. The
+    rule runs before unused columns are pruned.
+    """
     join = node.inputs[0] if isinstance(node, Map) else node
     if not isinstance(join, Join) or not join.has_strict_keys or join.fallible_condition == "true":
         return node

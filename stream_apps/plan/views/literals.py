@@ -17,7 +17,10 @@ _PLAIN_TEXT_OPTIONS = re.compile(r"[cgikmnps\s]*l[cgiklmnps\s]*")
 
 
 def check_literals(view: View, bound_plan: Tree) -> None:
-    """Raise a `PipelineError` for the first invalid one. Unlike the syntax tree, DuckDB's plan has the implicit casts."""
+    """Raise a `PipelineError` for the first invalid literal outside of ``TRY``.
+
+    ``bound_plan`` is DuckDB's logical plan of the view as JSON. Unlike the syntax tree, it has the implicit casts.
+    """
     parts = list(walk(bound_plan))
     guarded = {id(inner) for part in parts if part.get("type") == "OPERATOR_TRY" for inner in walk(part)}
     for part in parts:
@@ -32,6 +35,7 @@ def check_literals(view: View, bound_plan: Tree) -> None:
 
 
 def _probe_cast(part: Tree) -> Iterator[tuple[str, str, str]]:
+    """For a cast of a text literal to a time, yield SQL that tries it, with the problem and the hint for a failure."""
     if part.get("type") != "OPERATOR_CAST" or part.get("function_data", {}).get("try_cast", True):
         return
     sql_type = part["return_type"]["id"]
@@ -42,6 +46,7 @@ def _probe_cast(part: Tree) -> Iterator[tuple[str, str, str]]:
 
 
 def _probe_pattern(part: Tree) -> Iterator[tuple[str, str, str]]:
+    """For a call with a literal pattern, yield SQL that compiles it, with the problem and the hint for a failure."""
     if part.get("type") != "BOUND_FUNCTION" or not _REGEX_FUNCTION.fullmatch(part["qname"]["path"][-1]):
         return
     pattern, *others = [_text_of(child) for child in part["children"][1:]] or [None]

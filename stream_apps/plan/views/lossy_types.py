@@ -1,4 +1,8 @@
-"""Keeps values that Arrow cannot carry inside one statement. Each reader computes such a column again from its source.
+"""Handles lossy types, whose values would not survive the way from one node to the next.
+
+Rows pass between nodes in Arrow, where each SQL type has a carrier type. A ``VARIANT`` or ``UNION`` is carried as text and cannot
+be restored. A nested ``BIT`` or the state of an aggregate cannot be carried at all. So each node that reads such a column
+computes it again from its source:
 
 Map(doc = body::VARIANT) → Map(doc.room)        becomes        Map((body::VARIANT).room)
 
@@ -57,7 +61,7 @@ def loses_values(root: Node, types: Mapping[str, str]) -> bool:
 
 
 def inline_lossy_columns(types: Mapping[str, str], node: Node) -> Node:
-    """Return a node of an unpruned plan that reads the sources of lossy columns instead of these."""
+    """Return a map with the defining expressions in the place of lossy input columns. This must precede pruning."""
     if not isinstance(node, Map):
         return node
     [source] = node.inputs

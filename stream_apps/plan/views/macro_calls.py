@@ -2,6 +2,10 @@
 
 gross(price) with gross(net, rate := 0.19) AS net * (1 + rate)      becomes      price * (1 + 0.19) AS "gross(price)"
 FROM large(orders) with large(t) AS TABLE FROM query_table(t) …     becomes      FROM (FROM orders …)
+
+`MacroExpander` rewrites DuckDB's syntax tree. Besides the user's macros, it expands the table functions for time series, such as
+``hold``, and a few of DuckDB's own macros. A form is one overload of a macro. A `Scope` here says which names are visible at one
+place of the tree, and `Origins` remembers where each part was written, for error messages.
 """
 
 from collections.abc import Mapping, Sequence
@@ -81,6 +85,7 @@ class MacroExpander(ScopedRewriter):
         self.used_macros: dict[str, Macro] = {}
 
     def replace_part(self, part: Tree, scope: Scope) -> Tree | None:
+        """Return the expansion of a part that calls a macro or a function for time series; None for any other part."""
         is_table = part.get("type") == "TABLE_FUNCTION"
         call = part["function"] if is_table else part
         if (macro := self._find_macro(call)) is None:
@@ -100,6 +105,7 @@ class MacroExpander(ScopedRewriter):
         return expanded
 
     def finish_query(self, written: Tree, query: Tree, scope: Scope) -> Tree:
+        """Keep a macro that expands to a number from being read as a column's position in ``GROUP BY`` or ``ORDER BY``."""
         # A macro that is just a number does not mean the column with that number.
         groups = query.get("group_expressions", [])
         groups[:] = map(_keep_value, written.get("group_expressions", ()), groups, strict=False)
@@ -124,7 +130,7 @@ class MacroExpander(ScopedRewriter):
         return dict(subquery | own_parts | {"alias": table["alias"] or call.function})
 
     def _require_valid_constants(self, call: SeriesCall, table: Tree) -> None:
-        """Otherwise, each reading would become a dead letter."""
+        """Refuse an invalid size, gap, rate or zone, with which each reading would become a dead letter."""
         checks = {
             "size": (
                 "{0}::INTERVAL > INTERVAL 0 DAY AND time_bucket({0}::INTERVAL, now()) <= now()",
@@ -229,7 +235,7 @@ def _keep_value(written: Tree, expanded: Tree) -> Tree:
 
 
 def _substitute(tree: Any, arguments: Mapping[str, Tree], scope: Scope) -> Any:
-    """Return a part of a body with arguments instead of parameters. In ``shop.name``, a table precedes a parameter."""
+    """Return a part of a body with arguments instead of parameters. In ``shop.name``, a table wins over a parameter."""
     if isinstance(tree, list):
         return [_substitute(child, arguments, scope) for child in tree]
     if not isinstance(tree, dict):

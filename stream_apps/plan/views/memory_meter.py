@@ -1,7 +1,8 @@
 """Counts the memory of the values that a statement builds, which DuckDB's own limit does not cover.
 
-A statement of `metering` reports the size of a large value before it builds it, and fails if that exceeds its limit. Sizes follow
-from the arguments, never from the allocator or the machine, so all workers reject the same rows.
+The module `metering` rewrites a statement so that it calls ``__reserve`` with the size of a large value before it builds the
+value. This module defines that function, and `enforce_limits` makes the statement fail once the sizes exceed a limit. Sizes
+follow from the arguments, never from the allocator or the machine, so all workers reject the same rows.
 """
 
 import threading
@@ -51,7 +52,7 @@ class LimitExceededError(duckdb.Error):  # type: ignore[misc]
 
 
 class Allocation(IntEnum):
-    """Where a statement builds a value."""
+    """Where a statement builds a value: for each row, for each item in a lambda, once as a constant, or in its result."""
 
     ROW = 0
     LAMBDA = 1
@@ -68,7 +69,7 @@ class StatementLimits:
         result_bytes: the size of its result.
         result_rows: the rows of its result, if it multiplies rows.
         database_bytes: the memory that DuckDB itself counts, such as hash tables. None: what the process has.
-        iterations: those of all its recursive queries together.
+        iterations: the number of iterations of all its recursive queries together.
         is_per_vector: whether ``value_bytes`` applies to each vector, for input that cannot be divided. Otherwise it applies to
             the sum, so a row that passes with others also passes alone.
     """
@@ -97,6 +98,8 @@ NO_LIMITS = StatementLimits(value_bytes=1 << 62, result_bytes=1 << 62, database_
 
 @dataclass(slots=True)
 class _Meter:
+    """Adds up what one running statement reserves. A constant counts ``constant_copies`` times."""
+
     limits: StatementLimits
     constant_copies: int
     value_bytes: float = 0

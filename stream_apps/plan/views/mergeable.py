@@ -1,9 +1,13 @@
-"""Partial results of further aggregates, beside those of `totals`.
+"""Plans further aggregates from partial results, beside the counts, sums, means and extremes that `totals` handles.
 
 arg_max(x, t), last(x ORDER BY t)     the least sort key, and the value of its row
 stddev(x)                             a centre near the mean, and the sums of the deviations from it and of their squares
 bool_and(x), count_if(x)              how many values there are, and how many are true
 quantile_sketch(x)                    the sketch; see `sketches`
+
+The right column shows the partial results that are stored for each group. An aggregate is mergeable if the partial results of two
+sets of rows can be combined, so that a change does not read its whole group. A pick is an aggregate that returns the value of one
+row, like ``arg_max``. If a removal makes a partial result stale, the group is computed again from its rows.
 """
 
 import re
@@ -48,7 +52,7 @@ def is_mergeable(builder: Builder, call: Tree) -> bool:
 
 
 class MergeablePlanner(TotalPlanner):
-    """A `TotalPlanner` for all aggregates that `is_mergeable` accepts."""
+    """Collects the partial columns of one `Total` node, for all aggregates that `is_mergeable` accepts."""
 
     def __init__(self, builder: Builder, node: Node, key: tuple[str, ...]) -> None:
         super().__init__(builder, node, key)
@@ -57,6 +61,7 @@ class MergeablePlanner(TotalPlanner):
         self._squared_deviations: dict[str, str] = {}
 
     def add(self, call: Tree) -> str:
+        """Add the partial columns of an aggregate call, and return the SQL that computes its value from them."""
         if is_total(self._builder, call):
             return super().add(call)
         function = function_of(call)
@@ -77,7 +82,7 @@ class MergeablePlanner(TotalPlanner):
         return sketch
 
     def prepare_merge(self, clauses: str) -> str:
-        """Return the clauses of an aggregate with all that the expressions of `merge_partitions` read."""
+        """Return the ``clauses`` of the node that merges partitions, with the common centres that variances need."""
         if not self._centre_windows:
             return clauses
         return (
@@ -122,6 +127,7 @@ class MergeablePlanner(TotalPlanner):
         return f"sqrt({variance})" if aggregate.function.startswith("stddev") else variance
 
     def _add_centre(self, value: str, count: str) -> str:
+        """Add the column with the centre of a variance. A merge moves it to the weighted mean of the merged centres."""
         centre = self._add_partial("DOUBLE", value, "min({}_merged)")
 
         def print_mean(over: str) -> str:

@@ -4,6 +4,10 @@ list_sum(range(n))      becomes, in short,      list_sum(CASE WHEN __reserve(8 *
 
 This happens when a statement is run, so plans and their digests do not change. Most statements have no such call, and stay as
 they are.
+
+To meter an expression means to wrap it in such a check. A formula, from `value_sizes`, gives the size of a function's result in
+bytes as SQL over its arguments ``__a0``, ``__a1`` and so on. A loop is a call such as ``list_transform``, which runs a lambda
+function for each item. A vector is the batch of rows that DuckDB evaluates at once.
 """
 
 import re
@@ -70,7 +74,7 @@ def meter_query(query: str) -> str:
 
 @lru_cache(4096)
 def meter_query_and_copies(query: str) -> str:
-    """Like `meter_query`, but also count concatenations. `count_copies` tells whether these can matter."""
+    """Return a metered query that also counts concatenations. `count_copies` tells whether these can matter."""
     return _meter(query, SCALAR_FORMULAS | COPY_FORMULAS)
 
 
@@ -224,6 +228,7 @@ def _measure_item_copies(function: Tree, collection: str) -> str:
 
 
 def _meter_iterations(recursion: Tree) -> Tree:
+    """Return a recursive query that reports each of its iterations to the meter."""
     # As a subquery, it is called once for each iteration instead of each row.
     step = parse_query("FROM (SELECT 1) WHERE (SELECT __count_iteration())")
     source = step["from_table"]
@@ -232,14 +237,14 @@ def _meter_iterations(recursion: Tree) -> Tree:
 
 
 def _keep_name(original: Tree, metered: Tree) -> Tree:
-    """A column without an alias is named after its expression, and other queries may use that name."""
+    """Give a metered column without an alias its original name, which other queries may use."""
     if original["alias"] or not _is_metered(metered) or find(original, lambda part: part["class"] == "STAR"):
         return metered
     return metered | {"alias": print_expression(original)}
 
 
 def _has_unpacked_arguments(call: Tree) -> bool:
-    """Only the binder knows which arguments ``*COLUMNS(…)`` stands for."""
+    """Return whether a call has ``*COLUMNS(…)``, for which only the binder knows the arguments."""
     return bool(function_of(call)) and any(argument["type"] == "OPERATOR_UNPACK" for argument in arguments_of(call))
 
 
@@ -253,11 +258,12 @@ def _with_arguments(call: Tree, expressions: Sequence[Tree]) -> Tree:
 
 
 def _unchain(tree: Tree) -> Tree:
+    """Return ``f(a, b)`` for the chained call ``a.f(b)``, and any other tree as it is."""
     return move_receiver(tree) if function_of(tree) else tree
 
 
 def _is_lambda(tree: Tree) -> bool:
-    """The parser also takes JSON's ``->`` for one."""
+    """Return whether a tree is written with the keyword ``lambda``. The parser also takes JSON's ``->`` for a lambda."""
     return tree.get("syntax_type") == "LAMBDA_KEYWORD"
 
 

@@ -1,4 +1,9 @@
-"""Resolves the names in a query to the columns of nodes. Where DuckDB's choice is not obvious, the query is not divided."""
+"""Resolves the names in a query to the columns of nodes, which have generated names such as ``__c3``.
+
+A `Field` links a user's name to such a column, and a `Namespace` has the fields and aliases that an expression can see. Where it
+is not obvious what DuckDB would take a name for, this raises `NotDivisibleError`. The query is then not divided into nodes, and
+DuckDB runs it as a whole.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -34,7 +39,10 @@ _TYPES_WITH_MEMBERS = ("STRUCT", "JSON", "MAP", "UNION", "VARIANT")
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A column as a query names it. A hidden one, the second of ``USING``, needs the name of its table."""
+    """The ``name`` and the ``table`` by which a query refers to the ``column`` of a node.
+
+    A hidden field is one side's copy of a ``USING`` column. It can only be named together with its table.
+    """
 
     name: str
     column: str
@@ -81,12 +89,12 @@ class Namespace:
     """The names that an expression can use.
 
     Attributes:
-        fields: those of ``FROM``.
+        fields: the fields of the tables in ``FROM``.
         plan_subquery: returns a subquery with resolved names; None where subqueries are not divided.
         aliases: the resolved expressions of ``SELECT``, by their names in lower case.
         groups: after ``GROUP BY``, the `signature` of each group. Outside of these and of aggregates, aliases hide columns.
-        outer: that of the surrounding query.
-        parameters: those of the surrounding lambda functions.
+        outer: the namespace of the surrounding query.
+        parameters: the parameters of the surrounding lambda functions.
     """
 
     fields: tuple[Field, ...]
@@ -118,7 +126,7 @@ class Namespace:
         return expressions, namespace
 
     def bind_query(self, query: Tree) -> Tree:
-        """Return a query without tables, inside one that defines the names which it may take from here.
+        """Wrap a subquery that reads no table in a query that defines the outer names which it may use.
 
         ``SELECT r.n + 1`` becomes ``SELECT __rows.* FROM (SELECT __c4 AS n) r, LATERAL (SELECT r.n + 1) __rows``.
         """

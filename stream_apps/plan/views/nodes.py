@@ -1,8 +1,14 @@
 """The nodes of a view's plan. Rows that are added to or removed from the tables flow through them to the view.
 
-Each column has a name such as ``__c7`` that is unique in the view, and keeps it from node to node. The statement of a node reads
-its inputs as ``__input0``, ``__input1`` and so on. Fields are part of the stored format, unless they have ``repr=False``: see
-`fluvial.stream_apps.plan.views.digests`.
+The planner creates these frozen dataclasses, and a worker has a runner for each class. A node's statement is the SQL that DuckDB
+runs for it, which reads the inputs as ``__input0``, ``__input1`` and so on. Each column has a name such as ``__c7`` that is
+unique in the view, and keeps it from node to node.
+
+A scope is the set of input rows on which an output row depends, such as a group, and a position orders the rows within a scope. A
+total is an aggregate that is updated from changes alone. It keeps partial results, such as the sum and the count of a mean.
+
+The fields of these classes are hashed into the digest of a plan, and so are part of the stored format, unless they have
+``repr=False``: see `fluvial.stream_apps.plan.views.digests`.
 """
 
 import re
@@ -19,12 +25,12 @@ if TYPE_CHECKING:
 # Columns that workers add. All are BIGINT, but for the sign.
 ID = "__id"  # identifies a row among those of its node
 SIGN = "__sign"  # 1: the row is added; −1: it is removed
-SCOPE = "__scope"  # a hash of the row's scope; see `scopes_of`
+SCOPE = "__scope"  # a hash of the row's values in the columns of its scope
 POSITION = "__position"  # orders the rows of a scope
 LOGICAL_PARTITION = "__home"  # the partition under which a row is published; see `nodes.logical_partitions`
 # Columns that statements return.
-IDENTITY = "__identity"  # the prefix of those that tell the rows of one scope and position apart
-IS_STALE = "__is_stale"  # see `Total`
+IDENTITY = "__identity"  # the prefix of the columns that tell the rows of one scope and position apart
+IS_STALE = "__is_stale"  # true if a `Total` must compute a group again from all its rows
 
 # The place of the nodes that run on the shuffle topic, and not on that of a table.
 SHUFFLE = ""
@@ -36,7 +42,7 @@ MAX_NARROW_DIGITS = 18
 # By the type of a join: the inputs of which it matters whether they have any row with a key.
 OPTIONAL_SIDES = {"LEFT": (1,), "RIGHT": (0,), "FULL": (0, 1), "SEMI": (1,), "ANTI": (1,)}
 
-# Identifiers, which digests contain. Messages use `Recompute.description`.
+# What a stateful node does. These texts are part of digests. Messages use `Recompute.description`.
 Kind = Literal[
     "aggregate",
     "clock",
@@ -97,12 +103,12 @@ class Traits:
     """What is known about the rows of a node.
 
     Attributes:
-        place: the table in whose partitions they are computed, or `SHUFFLE`.
+        place: the table in whose partitions the rows are computed, or `SHUFFLE`.
         partitioning: the columns that decide a row's partition. Empty: all rows are in partition 0. None: no columns do.
         key: the columns by which users would look a row up.
         is_unique: whether no two rows have the same key.
         not_null: the columns that are never null.
-        is_changing: whether rows are removed, other than by an erasure. To nodes, a DELETE of events is one too.
+        is_changing: whether rows are removed, other than by an erasure. A DELETE of events counts as an erasure here.
     """
 
     place: str
@@ -119,7 +125,7 @@ class Traits:
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """How far in one direction the input of an output row extends from its position: as far as any of these says.
+    """How far from its own position, in one direction, an output row reads input rows. The farthest limit applies.
 
     Attributes:
         distance: a difference of positions, or `UNLIMITED`.
@@ -145,12 +151,13 @@ class Access:
     """Which rows of one input an output row depends on. Workers store the input in the order of scope and position.
 
     Attributes:
-        scope: only rows that have its values in these columns.
+        scope: the columns in which an input row must equal the output row.
         position: the column that orders a scope: a time, a number or `ID`. Without one, all rows have the same position.
-        before: only rows that are so far before its position,
-        after: or so far after it.
+        before: how far before the position of the output row the input rows can be.
+        after: how far after that position they can be.
         head: if not 0, only so many rows from the start of the scope.
-        spread: if not 0, a row's id moves its position on by less than this, so that rows with equal times can be divided.
+        spread: if not 0, a number below this, derived from the row's id, is added to its position. Many rows with equal times
+            then have different positions, and can be processed in portions.
         leading: the integer column of the scope in whose order scopes are stored, if there is one.
     """
 
@@ -198,8 +205,8 @@ class Scan(Node):
     """The rows of a table, without repeated events and replaced versions. ``fields`` has the table's name of each column.
 
     Attributes:
-        expires_by: the time of a changing table with a retention. The ids of its rows cover that time: a key that the table
-            has forgotten can come back, while nodes and frozen rows still have its previous row.
+        expires_by: the time column of a changing table with a retention. The ids of its rows cover that time: a key that the
+            table has forgotten can come back, while nodes and frozen rows still have its previous row.
     """
 
     table: str
@@ -224,7 +231,14 @@ class ViewScan(Node):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Map(Node):
-    """Filters, extends or multiplies each row on its own, so it has no state. Other columns than ``computed`` pass through."""
+    """Filters, extends or multiplies each row on its own, so it has no state.
+
+    Attributes:
+        computed: the expression of each new column. All other columns pass through.
+        where: the condition that rows must meet, or an empty text.
+        source: the ``FROM`` of its statement, which may join the input with a table function.
+        multiplies: whether one input row can give several output rows, as with ``unnest``.
+    """
 
     computed: Mapping[str, str] = field(default_factory=dict)
     where: str = ""
@@ -269,11 +283,11 @@ class Recompute(Node):
         clauses: the statement from ``FROM`` on.
         accesses: one for each input.
         has_rows_without_input: whether it must be computed before any row has arrived, like ``SELECT count(*)``.
-        event_times: the columns of its inputs by which it freezes the rows of expired events; see `expiry.event_times`.
-        identifying_columns: those whose values are part of the id of a row, like the columns of `IDENTITY`.
+        event_times: the columns of its inputs that tell which rows come from expired events. Their results then stay fixed.
+        identifying_columns: the columns whose values are part of the id of a row, like the columns of `IDENTITY`.
         fallback: why it runs a whole query, if it does.
         has_single_row: whether that query never has several rows.
-        grouping_sets: the columns of each, if it is an aggregate.
+        grouping_sets: the columns of each grouping set, if it is an aggregate.
         merges_rarely: whether its stores put off large merges, because most reads end in the newest run.
         batches_backlogs: whether it puts off the work that the next records of a backlog would make it repeat.
         sorts_backlogs: whether it may take a large input in the order of its scopes.
@@ -330,11 +344,14 @@ class Recompute(Node):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Join(Recompute):
-    """A join. If its statement fails, the pairs of rows for which ``fallible_condition`` fails count as no match.
+    """A join of two inputs. If its statement fails, the pairs of rows for which ``fallible_condition`` fails are no match.
 
-    ``safe_condition`` is the rest of its ``ON``, and ``join_type`` what precedes ``JOIN``. ``has_unused_equality`` says
-    that it equates values of both sides which cannot be a scope. ``has_strict_keys`` says that it has a scope, in which null
-    equals nothing.
+    Attributes:
+        join_type: the words before ``JOIN``, such as ``ASOF LEFT``.
+        safe_condition: the part of ``ON`` that cannot fail, such as the equality of the keys.
+        fallible_condition: the rest of ``ON``, or "true".
+        has_unused_equality: whether it equates values of both sides that cannot serve as a scope.
+        has_strict_keys: whether it has a scope, in which null equals nothing.
     """
 
     join_type: str
@@ -351,7 +368,10 @@ class Join(Recompute):
 
 @dataclass(frozen=True, slots=True)
 class Partial:
-    """``function(argument) FILTER (condition)``, of a column or a constant. Compiled loops know count, sum, min and max."""
+    """One partial result of a total: ``function(argument) FILTER (condition)``, of a column or a constant.
+
+    Compiled loops know the functions count, sum, min and max.
+    """
 
     function: str
     argument: str = "1"
@@ -360,9 +380,10 @@ class Partial:
 
 @dataclass(frozen=True, slots=True)
 class Pick:
-    """``arg_max`` and the like pick a row with the least position in ``order``, and without a null in ``required``.
+    """Says which row of a group an aggregate such as ``arg_max`` takes its value from.
 
-    Of these, it has the least value in the partial column ``sort_key``.
+    The row has no null in the columns ``required``, and the least position in ``order``. Among such rows, it has the least value
+    in the partial column ``sort_key``.
     """
 
     order: Access
@@ -388,8 +409,8 @@ class Total(Recompute):
 
     Attributes:
         groups: the columns of its ``GROUP BY``.
-        partials: the meaning of its columns for events. The first one counts the rows.
-        counted_column: the one of ``groups`` whose distinct values a later total counts, if there is one.
+        partials: the aggregate that each partial column has. The first one counts the rows.
+        counted_column: the column among ``groups`` whose distinct values a later total counts, if there is one.
         row_values: the value that its statement gives each of its partial columns for one row.
         double_sums: for each sum of changing doubles, the columns of its magnitude, and of its high and its low bits.
         picks: for the columns that follow from a single row of their group, where that row is.
@@ -410,8 +431,8 @@ class Fold(Total):
     """A total of a `Scan` of events per key and fixed time bucket. Compiled loops compute it instead of its statement.
 
     Attributes:
-        fields: those of the scan.
-        bucket: the one of ``groups`` that the scan does not have: the start of the ``width_us`` around the event's time.
+        fields: the table's name of each column of the scan.
+        bucket: the computed column among ``groups``, with the start of the event's time bucket, which is ``width_us`` wide.
         mapping: filters the events and computes arguments, if that is needed.
     """
 
@@ -455,7 +476,10 @@ class Reduce(Total):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Merge(Recompute):
-    """Merges the partial results of the partitions in compiled loops, and stores only its input. See `Total` for its fields."""
+    """Merges the partial results of the partitions in compiled loops, and stores only its input.
+
+    ``groups`` has the columns of its ``GROUP BY``, and ``partials`` the aggregate of each result column.
+    """
 
     groups: tuple[str, ...]
     partials: Mapping[str, Partial]
@@ -533,7 +557,7 @@ class KeptEvents(Recompute):
 class DeltaJoin(Join):
     """A join on equal keys. It stores only its inputs, and joins the changes of each with the rows of the other.
 
-    With ``packs_rows``, its stores have a narrower schema than its inputs; see `views.nodes.packing`.
+    With ``packs_rows``, it saves space by storing the rows in a narrower schema than its inputs have.
     """
 
     packs_rows: bool = False

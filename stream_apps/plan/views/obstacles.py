@@ -1,4 +1,8 @@
-"""Why the planner cannot cut a query into nodes. The query then becomes one node, which reads all of its input."""
+"""Why the planner cannot cut a query into nodes. The query then becomes one node, which reads all of its input.
+
+The translation raises `NotDivisibleError` when it meets an `Obstacle`. The planner of the query catches the error, and keeps its
+`Fallback` in the single node, so that warnings and `fluvial explain` can give the reason.
+"""
 
 from dataclasses import dataclass
 from enum import Enum, unique
@@ -6,7 +10,7 @@ from enum import Enum, unique
 
 @unique
 class Obstacle(Enum):
-    """A part of a query. Its value follows "because of" in messages, and is not stored."""
+    """A SQL construct that the planner cannot divide. Its value follows "because of" in messages, and is not stored."""
 
     AMBIGUOUS_ALIAS = "a name that is a column and an alias in a correlated subquery"
     ARGUMENT_NAME = "a function that reads the name of its argument"

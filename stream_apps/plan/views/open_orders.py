@@ -4,9 +4,13 @@ list(a), any_value(b)      becomes     list(a ORDER BY a, b), any_value(b ORDER 
 list(DISTINCT a)           becomes     list(DISTINCT a ORDER BY a)
 LIMIT 3, DISTINCT ON (a)   get         ORDER BY ALL
 
-The aggregates of a query share one order, so the items of their lists belong together as they do in DuckDB. If the rows come
-from a sorted query or from a written list, the user means that order. Nothing is chosen then, and `refusals` asks for it.
-Items that were taken out of a list keep its order; see `item_orders`.
+Such an aggregate or limit without ``ORDER BY`` is called open. The aggregates of a query share one order, so the items of their
+lists belong together as they do in DuckDB. If the rows come from a sorted query or from a written list, the user means that
+order. Nothing is chosen then, and a later check in `refusals` asks for an ``ORDER BY``. Items that were taken out of a list keep
+its order, for which `ItemNumberer` adds their positions.
+
+The functions rewrite DuckDB's syntax tree while a view is expanded. A `Scope` here says which tables and ``WITH`` queries are
+visible at one place of the tree.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -48,12 +52,14 @@ def choose_orders(query: Tree, scope: Scope, stored_names: Collection[str]) -> T
 
 
 def choose_former_orders(query: Tree, scope: Scope) -> Tree:
-    """Like `choose_orders`, for the versions before 6. They sort the items of a list by their values too."""
+    """Return a query with the orders that earlier releases chose. These sort the items of a list by value too."""
     ordered: Tree = _OrderChooser(query, None).rewrite(query, scope)
     return ordered
 
 
 class _OrderChooser(ScopedRewriter):
+    """Adds the orders to a copy of ``root``. ``numberer`` supplies the positions of list items, unless it is None."""
+
     def __init__(self, root: Tree, numberer: ItemNumberer | None) -> None:
         self._numberer = numberer
         self._irrelevant = find_irrelevant_orders(root)
@@ -101,6 +107,10 @@ class _OrderChooser(ScopedRewriter):
 
 
 def _order_calls(calls: Sequence[Tree], is_sorted: bool, positions: Sequence[Tree]) -> None:
+    """Give open aggregates their order in place: by ``positions``, then by their arguments.
+
+    If the input ``is_sorted`` by the user, only the calls with ``DISTINCT`` get an order.
+    """
     # As a sort key, COLUMNS(…) would sort each of its lists by itself.
     can_align = not is_sorted and not find([call for call in calls if not call["distinct"]], is_star)
     for call in calls:

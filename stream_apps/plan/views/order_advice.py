@@ -1,7 +1,10 @@
-"""Finds the options with which plain CQL returns the rows of a view in the order of its ``ORDER BY``.
+"""Warns if plain CQL will not return a view's rows in the order of its ``ORDER BY``, and suggests options that make it do so.
 
 … GROUP BY link ORDER BY uses DESC LIMIT 10      key = '', order = 'uses DESC'
 … GROUP BY shop, day ORDER BY shop, day          order = 'day', because the key is shop
+
+Cassandra only sorts within a partition. The view's option ``key`` chooses the partition key, and ``order`` the clustering
+columns. A global top is a top N of all rows, such as a ``LIMIT``.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,7 +22,7 @@ from fluvial.stream_apps.plan.views.top_rows import find_top
 
 
 def describe_unstored_order(view: PlannedView) -> Iterator[str]:
-    """Yield the end of a sentence about the view if its table has another order than its query, with the way out."""
+    """Yield a warning with advice if the table has another order than the query. It continues "view NAME …"."""
     view = view.outline
     if view.declared.order or view.declared.alert:
         return
@@ -65,6 +68,7 @@ def _choose_key(view: PlannedView, order: Sequence[SortKey]) -> tuple[str, ...]:
 
 
 def _is_stored(view: PlannedView, key: tuple[str, ...], order: list[SortKey]) -> bool:
+    """Return whether the view's table already has a key, and an order within each partition."""
     layout = view.layout
     has_unwanted_bucket = _is_global_top(view) and layout.bucket and not view.declared.bucket
     if key != view.key or layout.shards > 1 or has_unwanted_bucket:

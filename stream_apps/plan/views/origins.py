@@ -1,7 +1,8 @@
 """Remembers where the parts of a rewritten query were written, so that errors point to the user's text.
 
-A tree of `Origins.parse` has the number of an origin where DuckDB has an offset, so it can be combined with trees of other
-texts. `Origins.print` returns its text, and a location whose methods lead back to the origins.
+An origin is a file, line and column. The expansion of macros combines syntax trees from several texts, in which DuckDB's byte
+offsets would be ambiguous. So `Origins.parse` replaces each offset by the index of an origin. `Origins.print` turns the combined
+tree into a text, and returns a `MappedLocation`, which maps each position in that text back to its origin.
 """
 
 import json
@@ -28,6 +29,7 @@ class MappedLocation(Location):
     origins: Sequence[Location] = field(default=(), compare=False, repr=False)
 
     def after(self, text: str) -> Location:
+        """Return the origin of the position that follows ``text`` in the printed query."""
         offset = self.offset + len(text.encode())
         origin = self.origins[bisect(self.starts, offset) - 1]
         return replace(self, file=origin.file, line=origin.line, column=origin.column, offset=offset)
@@ -39,7 +41,7 @@ def copy_tree(tree: Any) -> Any:
 
 
 def without_origins(tree: Tree) -> Tree:
-    """Return a copy of a tree that the planner has written, for use in one of `Origins.parse`."""
+    """Return a copy of a generated tree without its offsets, so that it can be inserted into a tree with origins."""
     copy: Tree = copy_tree(tree)
     for part in _list_placed(copy):
         part[_PLACE] = _NOWHERE

@@ -1,8 +1,9 @@
-"""Draws the outline of a view: the direct translation of its query, which decides its columns, its key and its table.
+"""Draws the outline of a view: the direct translation of its query, which decides its columns, its key and its Cassandra table.
 
 Users query that table with CQL, so it must stay the same when the planner improves. For this reason the outline follows the query
-as it is written. It includes the views that it reads, keeps the order of joins, and handles no `SpecialCase`. It never runs.
-Code that asks what a view means, such as which columns have the id of a person, also reads the outline instead of the plan.
+as it is written. It includes the queries of the views that it reads, and keeps the order of joins. It handles no `SpecialCase`,
+which is SQL whose direct translation would be wrong, imprecise or slow. The outline never runs. Code that asks what a view means,
+such as which columns have the id of a person, also reads the outline instead of the plan.
 
 **An outline must never change.** The tests pin its digest.
 """
@@ -88,7 +89,7 @@ def draw_outline(request: PlanRequest) -> Outline:
         outline = build_outline(planner, request)
     if request.view.on_expiry != "keep":
         return outline
-    # Adding this option must not replace the table, but without a `Fold` the same query would get other time buckets.
+    # Adding this option must not replace the table, but the option changes the nodes, from which other time buckets would follow.
     layout = draw_outline(request.with_option(None)).view.layout
     return replace(outline, view=replace(outline.view, layout_without_option=layout))
 
@@ -152,7 +153,7 @@ def build_outline(planner: QueryPlanner, request: PlanRequest) -> Outline:
 
 
 def apply_outline_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
-    """Prune a translation, and apply the few rules that show its totals and their time buckets."""
+    """Remove the columns that ``outputs`` do not need, and apply the few rules that reveal totals and time buckets."""
     root = fold_totals(prune_columns(root, outputs), tables, builder.types)
     for rule in (aggregate_panes, split_distinct_counts, summarize):
         root = rewrite_nodes(root, partial(rule, builder))

@@ -1,12 +1,14 @@
 """Gives each mean a count of its own, which it would otherwise share with other aggregates.
 
-An aggregate that is added after events have expired lacks these, but the others have them.
-It must not divide its sum by their count.
+Aggregates of a group normally share equal partial results. If a mean is added after events have expired, its sum lacks these
+events, while a shared count would include them. So the plan variant "separate" gives the mean an own filter: a condition that is
+always true, but whose text makes its partial results differ from all others.
 
 avg(power)        becomes        avg(power) FILTER (WHERE 'own count of avg' IS NOT NULL OR power IS NULL)
 
-A plan with early totals does the same for each aggregate that combines several of them, like ``sum(paid - fee)``, or that needs
-further groups, like ``count(DISTINCT visitor)``. Its filter also names these own groups. Expired events may have null there.
+Early totals are totals of events before a join. A plan with them does the same for each aggregate that combines several, like
+``sum(paid - fee)``, or that needs further groups, like ``count(DISTINCT visitor)``. The filter also names these further groups,
+the aggregate's own groups, in which the totals of expired events may have null.
 """
 
 from collections.abc import Iterable
@@ -24,7 +26,7 @@ from fluvial.stream_apps.plan.views.syntax import (
     walk,
 )
 
-# Marks such a filter, which is true for all rows.
+# The text by which an own filter is recognised.
 OWN_COUNT = "'own count of "
 _FAMILIES = {"avg": "avg", "mean": "avg", "bool_and": "bool_and", **dict.fromkeys(VARIANCES, "variance")}
 
@@ -41,7 +43,7 @@ def shares_counts(view: PlannedView) -> bool:
 
 
 def add_own_count(call: Tree) -> Tree:
-    """Return an aggregate with the same value. If that depends on a count and on other partial results, it shares none."""
+    """Return an aggregate call with an own filter if it combines a count with other partial results; else unchanged."""
     family = _FAMILIES.get(function_of(call))
     if family is None or call["distinct"] or len(arguments_of(call)) != 1:
         return call
@@ -51,7 +53,7 @@ def add_own_count(call: Tree) -> Tree:
 
 
 def print_own_filter(function: str, values: Iterable[str], own_groups: Iterable[str] = ()) -> str:
-    """Return a condition that is always true, and has another text for each aggregate."""
+    """Return the SQL of an own filter, which is always true, and differs for each function and list of ``values``."""
     terms = [f"{OWN_COUNT}{function}' IS NOT NULL", *(f"({value}) IS NULL" for value in values)]
     terms += map(print_own_group, own_groups)
     return f"({' OR '.join(terms)})"

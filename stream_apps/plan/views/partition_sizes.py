@@ -1,4 +1,8 @@
-"""Finds the tables of views whose partitions fill up with rows or tombstones, so that a declaration can warn about them."""
+"""Warns about views whose Cassandra partitions would fill up with rows or tombstones.
+
+The warnings follow from the outline and the table's layout. A moving column is one whose value ordinary events change, like a
+count. As a clustering column, it leaves a tombstone with each change.
+"""
 
 from collections.abc import Iterator
 
@@ -15,7 +19,7 @@ _AGGREGATES = ("aggregate", "merge", "merge panes", "total")
 
 
 def describe_partition_risks(view: PlannedView) -> Iterator[str]:
-    """Yield the end of a sentence about the view for each problem of its table, with the way out."""
+    """Yield a warning with a remedy for each problem of the view's table. Each continues "view NAME …"."""
     partitions = _Partitions(view.outline)
     key = ", ".join(view.layout.key)
     top_n = f"QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY …) <= 100" if key else "ORDER BY … LIMIT 100"
@@ -83,6 +87,7 @@ class _Partitions:
         return all(is_coarse(nodes, self._view.types, column) for column in groups)
 
     def _has_id_in_key(self) -> bool:
+        """Return whether the view's key includes the primary key or the id of a table, so that each partition stays small."""
         for table in self._view.tables.values():
             ids = table.primary_key or set(table.identity_columns) - {table.key, table.time}
             if ids and all(set(id_columns_of_view(self._view, name)) & set(self._layout.key) for name in ids):

@@ -1,6 +1,8 @@
 """`PlannedView`, which is all that workers, sinks and commands know about a materialized view.
 
-Importing this loads neither DuckDB nor Arrow.
+A view can have several plans, which compute the same rows with different nodes. `Approach` has the choices that lead to each, and
+`OtherPlans` makes them on demand. A released plan is one that an earlier release gave the view. A place is where a node runs: in
+the partitions of a table, or in those of the shuffle topic. Importing this module loads neither DuckDB nor Arrow.
 """
 
 import re
@@ -43,7 +45,7 @@ from fluvial.stream_apps.plan.views.special_cases import SpecialCase
 from fluvial.stream_apps.plan.views.table_schemas import origin_columns
 
 # A plan that does more work, so that a view which begins after events have expired can keep more of their results.
-# "separate": its aggregates share as little as possible, so that some can have these events while others lack them.
+# "separate": aggregates share few partial results, so that some can include expired events while others lack them.
 # "scanning": it scans all views that it reads, so that it can begin with their frozen rows.
 Variant = Literal["separate", "scanning"]
 _WHOLE_MILLISECONDS = re.compile(r"(date_trunc|time_bucket)\((?![^,]*(micro|us))", re.IGNORECASE)
@@ -77,8 +79,8 @@ class OtherPlans:
 
     Attributes:
         list_compact: returns its compact plans with a variant, or with none, that suit the retention of its tables.
-        list_candidates: returns all of its plans without a variant that suit that retention.
-        list_variants: returns its plans with a variant that suit it.
+        list_candidates: returns all of its plans that have no variant and suit the retention, so need no expired events.
+        list_variants: returns its plans with a variant that suit the retention.
         list_released: returns the plans that earlier releases gave it; see `fluvial.stream_apps.plan.upgrade.released_plans`.
         list_released_variants: returns the plans with a variant that these releases gave it.
     """
@@ -105,18 +107,18 @@ class PlannedView:
         columns: the columns of its result.
         key: the columns by which its rows are looked up, apart from ``time``. Several rows may have the same values.
         time: the column by which its rows are ordered in time, if there is one.
-        nodes: the steps of its plan. Each follows its inputs, and the last one has the result.
+        nodes: the operations of its plan. Each follows its inputs, and the last one has the result.
         outline_nodes: the nodes of its `outline`.
-        outputs: the name that the last node has for each of ``columns``.
+        outputs: the generated name, such as ``__c7``, that the last node has for each of ``columns``.
         types: the SQL type of each column of the nodes.
         labels: what people would call each column of the nodes; see `describe_column`.
         event_times: the time field of the topic of each table.
         alert_columns: for an alert, the columns of the last node with its key as a text, its time in ms, its value and its bound.
-        place_columns: the column of the last node with the place of a row in a top N, if its table stores that.
+        place_columns: the column of the last node that numbers the rows of a top N, if its table stores that.
         declared_layout: the layout that its options ask for, if it has any such option.
         layout_without_option: for ``on_expiry = 'keep'``, the layout that it has without that option, and so keeps.
-        special_cases: the special cases that occur in its query.
-        combined_totals: the early totals that an aggregate combines with others; see `own_counts`.
+        special_cases: the parts of its query whose direct translation would be wrong, imprecise or slow.
+        combined_totals: the columns of totals before a join, where one aggregate is computed from several of them.
         variant: the variant that has made a difference to this plan, if any.
         division: the division whose topics it uses.
         other_plans: how to get its other plans. Only the views of a catalog have any.
@@ -191,7 +193,7 @@ class PlannedView:
         return self._adopt(self.other_plans.list_released_variants())
 
     def _adopt(self, plans: "Iterable[PlannedView]") -> "tuple[PlannedView, ...]":
-        """Give other plans what the catalog has added to this one."""
+        """Return other plans of the view with the event times, the ``other_plans`` and the division of this plan."""
         return tuple(
             self
             if plan.nodes == self.nodes and plan.digest == self.digest
@@ -222,7 +224,7 @@ class PlannedView:
 
     @property
     def has_former_text(self) -> bool:
-        """Whether earlier releases computed another text for it, or for a view that it reads; see `View.former_text`."""
+        """Whether earlier releases expanded its query, or that of a view it reads, with another order of rows."""
         return any(view.former_text for view in (*self.upstream, self.declared))
 
     @property
@@ -287,9 +289,9 @@ class PlannedView:
 
     @cached_property
     def id_key(self) -> tuple[str, ...] | None:
-        """The `unique_key` if its published ids follow from that, and so are the same after an edit.
+        """The `unique_key`, if the ids of the published rows are derived from it, and so stay the same after an edit.
 
-        Otherwise it publishes the ids of its last node. In a top N, these stand for the places.
+        If this is None, the view publishes the ids of its last node. In a top N, each of these ids stands for a rank.
         """
         return None if self.layout.placed_columns else self.unique_key
 
@@ -339,7 +341,7 @@ class PlannedView:
 
     @property
     def own_shuffle_topic(self) -> str:
-        """The `shuffle_topic` of its plans that have no shared one. It can exist until a rebuild has ended such a plan."""
+        """The private shuffle topic of its oldest released plans. It can exist until a rebuild has ended such a plan."""
         return self.division.name_shuffle_topic(self.result_topic + SHUFFLE_SUFFIX)
 
     @property
@@ -436,7 +438,7 @@ class PlannedView:
         return [column.name for column in table.columns if column.name in names]
 
     def fold_of(self, place: str) -> Fold | None:
-        """Return the node that reads a table with the compiled strategy, if there is one. No other node reads it then."""
+        """Return the `Fold` that totals a table in compiled loops, if there is one. No other node reads that table then."""
         return next((node for node in self.nodes if isinstance(node, Fold) and node.traits.place == place), None)
 
     def describe_column(self, sql: str) -> str:

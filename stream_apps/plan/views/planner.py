@@ -5,7 +5,10 @@
    these improvements. Otherwise the first translation is used.
 3. The rules of `stages` rewrite the nodes.
 
-A plan depends only on the declarations, and never on the data, so every process derives the same one.
+To scan a view means to take its changes, instead of including a copy of its query. An `Approach` says whether joins may be
+reordered, whether the plan is compact (stores no single events), and which variant is wanted. A variant is a slower plan that
+keeps more results of expired events. A plan depends only on the declarations, and never on the data, so every process derives the
+same one.
 """
 
 from collections.abc import Mapping, Sequence
@@ -110,7 +113,7 @@ def _make_plan(outline: Outline, scanned: Mapping[str, PlannedView], approach: A
 
 
 def _translate(outline: Outline, scanned: Mapping[str, PlannedView], approach: Approach) -> Translation | None:
-    """Return the translation of the outline if no other can be better, and else a new one."""
+    """Return the nodes before any rule: a new translation if that can be better, and else that of the outline."""
     builder = outline.planner.builder
     view = outline.view
     if scanned or builder.met_cases or approach.is_compact or approach.variant or view.has_former_text:
@@ -123,6 +126,7 @@ def _translate(outline: Outline, scanned: Mapping[str, PlannedView], approach: A
 
 
 def _are_alike(first: Translation, second: Translation, types: Mapping[str, str]) -> bool:
+    """Return whether two translations differ only in the names of their columns."""
     plans = list_nodes(first.root), list_nodes(second.root)
     has_same_shape = [len(node.columns) for node in plans[0]] == [len(node.columns) for node in plans[1]]
     return has_same_shape and digest_nodes(plans[0], types) == digest_nodes(plans[1], types)

@@ -20,7 +20,7 @@ _SIMPLIFICATIONS = {
 
 
 def print_pretty(query: Tree) -> str:
-    """Return a text that DuckDB parses like that of `print_query`."""
+    """Return readable SQL for a syntax tree. DuckDB parses it to the same query as the canonical text of `print_query`."""
     text = print_query(query)
     if len(text) > _MAX_LENGTH:
         return text
@@ -42,6 +42,7 @@ def _remove_parentheses(text: str, start: int) -> str:
 
 
 def _choose(text: str, simpler: str) -> str:
+    """Return ``simpler`` if it parses to the same query as ``text``, and else ``text``."""
     try:
         return simpler if print_query(parse_query(simpler)) == print_query(parse_query(text)) else text
     except duckdb.Error:

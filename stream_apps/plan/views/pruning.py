@@ -1,6 +1,9 @@
 """Removes the columns that nothing reads, so that workers neither store nor send them.
 
 Scan(meter, time, power, note) → count(*) GROUP BY meter        becomes        Scan(meter) → …
+
+Pruning walks from the last node back to the scans. A node keeps the columns that its readers need, and needs from its inputs what
+its own SQL reads. Some nodes also keep the times and keys by which their stored rows expire or are erased.
 """
 
 from collections import defaultdict
@@ -26,7 +29,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes, with_inputs
 
 
 def prune_columns(root: Node, outputs: Set[str]) -> Node:
-    """Return a plan that computes only some columns of its last node."""
+    """Return the last node of a plan that computes only what the columns ``outputs`` of ``root`` need."""
     nodes = list_nodes(root)
     needed = defaultdict(set, {root: set(outputs)})
     pruned: dict[Node, Node] = {}

@@ -1,4 +1,9 @@
-"""Plans any query. What cannot be divided into nodes becomes one node that runs its text over all rows, so it is still right."""
+"""Translates any query into nodes: its ``WITH`` clause, a ``SELECT`` or a set operation.
+
+`QueryPlanner` takes DuckDB's syntax tree, and returns a `Relation`: the last node, with the names of its columns. To divide a
+query means to cut it into nodes that each read little after a change. If a part raises `NotDivisibleError`, the query becomes one
+node that runs its whole text over all rows, which is slow but still right. A `Fallback` records the reason.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -50,7 +55,7 @@ class Readable:
 
 @dataclass(frozen=True)
 class QueryPlanner:
-    """Plans the queries that can read ``readables``, which are by their names in lower case."""
+    """Translates queries. ``readables`` has the tables, views and ``WITH`` queries they can read, by lower-case name."""
 
     builder: Builder
     readables: Mapping[str, Readable]
@@ -126,6 +131,7 @@ class QueryPlanner:
         return [name for name in tables_in(query) if name in self.readables]
 
     def _divide(self, query: Tree, described: Described) -> Relation:
+        """Cut a query with the columns ``described`` into nodes. Raises `NotDivisibleError` or DuckDB's error if that fails."""
         if has_collation(query):
             raise NotDivisibleError(Obstacle.COLLATION)
         planner = self
@@ -221,6 +227,7 @@ def _as_query(entry: Tree) -> Tree:
 
 
 def _unite(inputs: list[Node]) -> Node:
+    """Return the ``UNION ALL`` of nodes. If they run on different topics, their rows meet in the shuffle topic."""
     if len({node.traits.place for node in inputs}) > 1:
         inputs = [node if node.traits.place == SHUFFLE else exchange(node, (ID,)) for node in inputs]
     traits = replace(

@@ -1,11 +1,16 @@
-"""Says whether a partition can produce again all rows that a node has passed on, from what that partition stores."""
+"""Says whether a partition can produce again all rows that a node has passed on, from what that partition stores.
+
+Workers and `fluvial apply` need that in order to give the present rows of a running view to a new reader. Most stateful nodes
+answer from their own stores. Maps and unions must ask their inputs, which is impossible across an exchange, because those rows
+are stored in other partitions.
+"""
 
 from fluvial.stream_apps.plan.views.nodes import OPTIONAL_SIDES, Exchange, Map, Node, OuterJoin, Union, ViewScan
 from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 def can_read_output(view: PlannedView) -> bool:
-    """Return whether `Dataflow.read_output` works for a view, and for the scanned views whose rows that needs."""
+    """Return whether each partition can list its rows of a view, including the scanned views that this needs."""
     return all(
         can_read_output(node.view) if isinstance(node, ViewScan) else not isinstance(node, Exchange)
         for node in trace_output(view.nodes[-1])
@@ -13,7 +18,7 @@ def can_read_output(view: PlannedView) -> bool:
 
 
 def trace_output(node: Node) -> set[Node]:
-    """Return a node, and those before it that take part in reading its output."""
+    """Return a node, and the earlier nodes that must be asked in order to list its output."""
     inputs = node.inputs if isinstance(node, Map | Union) else ()
     if isinstance(node, OuterJoin):
         inputs = tuple(node.inputs[side] for side in list_unstored_sides(node))

@@ -1,4 +1,7 @@
-"""Derives the hints for the readers of a view from its plan. See `fluvial.base.query.views.hints`."""
+"""Derives the hints that tell readers how to present the rows of a view. They are stored in the comment of its table.
+
+The hints name the view's time column, the order of its rows, the regular step between its times, and its time zone.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -25,7 +28,7 @@ def derive_hints(view: PlannedView) -> ReadingHints:
 
 
 def describe_lost_order(view: PlannedView) -> Iterator[str]:
-    """Yield the end of a sentence about the view if readers cannot return its rows in the order of its query."""
+    """Yield a warning if readers cannot return the rows in the order of the query. It continues "view NAME …"."""
     columns = [column.name for column in view.columns]
     if not view.declared.order and (position := find_unselected_order(parse_query(view.declared.select), columns)):
         yield (
@@ -35,7 +38,10 @@ def describe_lost_order(view: PlannedView) -> Iterator[str]:
 
 
 def _keeps_only_first_rank(view: PlannedView) -> bool:
-    """Such a ranking chooses a row or removes repetitions. Nobody expects its order, and sorting would cost reads."""
+    """Return whether all rankings keep only rank 1, and so only choose a row or remove repetitions.
+
+    Nobody expects the rows in the order of such a ranking, and sorting would cost reads.
+    """
     return {node.rank_limit for node in view.nodes if isinstance(node, Recompute) and node.rank_limit} == {1}
 
 

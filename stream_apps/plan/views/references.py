@@ -1,4 +1,8 @@
-"""Finds the tables and views that a view reads, and where it names them."""
+"""Finds the tables and views that a view reads, and where it names them.
+
+The functions search DuckDB's syntax tree. A table can be named in ``FROM``, or as the first argument of a window macro such as
+``tumble``. `locate` maps any part of the tree to its place in the user's file, for error messages.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -35,12 +39,12 @@ def find_references(view: View) -> list[Reference]:
 
 
 def list_read_names(tree: Tree) -> set[str]:
-    """Like `find_references`, for any syntax tree. The names are in lower case."""
+    """Return the lower-case names of the tables and views that a syntax tree reads, without its own ``WITH`` queries."""
     return {".".join(path).lower() for path, _ in _search(tree, frozenset())}
 
 
 def list_plain_tables(select: str) -> set[str]:
-    """Return the names that follow ``FROM`` or ``JOIN``. Unlike the argument of a function, they never mean a parameter."""
+    """Return the lower-case names that directly follow ``FROM`` or ``JOIN``. In a macro, these are never parameters."""
     parts = walk(parse_query(select))
     return {part["table_name"].lower() for part in parts if part.get("type") == "BASE_TABLE"}
 

@@ -1,4 +1,9 @@
-"""Refuses queries whose result is not decided by the rows of their tables. Workers would disagree about it."""
+"""Refuses queries whose result is not decided by the rows of their tables. Workers would disagree about it.
+
+`check_deterministic` applies to materialized views. It refuses chance, outside state, unknown table functions, and results that
+depend on an unspecified order of rows. `check_readable` is the weaker check for saved queries and macros, which run in a reader's
+statement. A habit is a spelling from another SQL dialect, for which there is a better hint.
+"""
 
 from collections.abc import Collection, Iterator
 
@@ -53,7 +58,10 @@ def check_deterministic(view: View) -> None:
 
 
 def check_readable(view: View, subject: str, table_macros: Collection[str]) -> None:
-    """Raise a `PipelineError` for the first part of a saved query or a macro that not even a reader's statement can have."""
+    """Raise a `PipelineError` for the first part of a saved query or a macro that not even a reader's statement can have.
+
+    ``subject`` begins the message, and ``table_macros`` names further table functions that are allowed.
+    """
     for token in tokenize(view.select, view.location):
         check_name(token.name, token.location)
     for part in walk(parse_query(view.select)):
@@ -130,7 +138,10 @@ def _children_whose_order_is_lost(part: Tree) -> list[Tree]:
 
 
 def _check_order(part: Tree) -> Iterator[_Refusal]:
-    """Yield what `open_orders` has left open, because any choice could differ from what the user means."""
+    """Yield a refusal for each use of an unspecified order of rows.
+
+    The expansion has already chosen an order wherever no choice could differ from what the user means.
+    """
     problem = "depends on the order of the rows, which tables and subqueries don't keep"
     if part.get("ref_type") == "POSITIONAL":
         yield part["right"], f"POSITIONAL JOIN {problem}", "join on row_number() OVER (ORDER BY …)"

@@ -10,7 +10,10 @@ from fluvial.stream_apps.declare.sql.tokens import tokenize
 
 
 class ViewTooLargeError(LocatedError):
-    """An error that ends the planning: the views that such a view reads may be just within the limits, and take long to plan."""
+    """A view exceeds a limit of size.
+
+    This error ends all planning, because the views that such a view reads may be just within the limits, and take long to plan.
+    """
 
 
 class ViewCycleError(LocatedError):
@@ -18,7 +21,10 @@ class ViewCycleError(LocatedError):
 
 
 class RefusedViews:
-    """The invalid ones among all views, and their ``problems``. Views that may read one are left out, without an error."""
+    """Runs the phases of planning over all views, and collects the errors of the invalid ones in ``problems``.
+
+    Later phases skip an invalid view. They also skip each view that may read it, without a further error.
+    """
 
     def __init__(self, views: Sequence[View]) -> None:
         self.problems = Problems()
@@ -28,9 +34,10 @@ class RefusedViews:
         self._words: dict[str, set[str]] = {}
 
     def run[Outcome](self, views: Iterable[View], start: Callable[[], Callable[[View], Outcome]]) -> dict[str, Outcome]:
-        """Apply a step to each remaining view, and return its outcomes by name.
+        """Apply a function to each view that is not refused yet, and return its results by the names of the views.
 
-        ``start`` returns the step. It is called again after an error, which may have left that with unfinished views.
+        ``start`` returns that function. It is called again after an error, which may have left the function with unfinished
+        state.
         """
         outcomes = {}
         step = start()

@@ -1,4 +1,8 @@
-"""Finds the steps that read many rows for each change, or store many for each row, so that a declaration can warn about them."""
+"""Warns about the nodes of a view that read many rows for each change, or store many rows for each input row.
+
+The warnings call a node a step, as `fluvial explain` does. They combine `estimate_costs`, which says what a change reads, with
+`estimate_growth`, which says which nodes accumulate rows (growing) and which ones most events change (busy).
+"""
 
 from collections.abc import Iterator
 
@@ -19,7 +23,10 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 def describe_slow_steps(view: PlannedView) -> Iterator[str]:
-    """Yield the end of a sentence about the view for each undivided query, and for the worst other step."""
+    """Yield a warning for each query that runs as a whole, and one for the worst other node.
+
+    Each warning continues "view NAME …".
+    """
     reference = f"(see `fluvial explain {view.name}`)"
     for node in view.nodes:
         if isinstance(node, Recompute) and node.fallback:
@@ -35,7 +42,7 @@ def describe_slow_steps(view: PlannedView) -> Iterator[str]:
 
 
 def _list_unlimited_costs(view: PlannedView) -> Iterator[tuple[Recompute, Cost]]:
-    """Yield the usual costs that their own step does not limit in time."""
+    """Yield each node with those of its ordinary costs that no time limit in that node bounds."""
     for node in view.nodes:
         if not isinstance(node, Recompute) or node.fallback or _matches_details(view, node):
             continue

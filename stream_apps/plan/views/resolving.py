@@ -1,4 +1,8 @@
-"""Resolves the names that views read: tables, other views, and the built-in topics."""
+"""Resolves the names that views read: tables, other views, and the built-in topics.
+
+`ViewResolver` follows these names recursively, refuses cycles and unknown names, and has DuckDB bind each query. ``graph`` is the
+unfinished catalog. A built-in topic only becomes a table of the catalog once a view reads it.
+"""
 
 import re
 from collections.abc import Sequence
@@ -31,7 +35,7 @@ class ResolvedView:
 
 
 def refuse_cycle(reference: Reference, readers: Sequence[str], name: str) -> NoReturn:
-    """Raise a `PipelineError` for a reference to one of some views, each of which reads the next."""
+    """Raise a `ViewCycleError` for a reference to ``name``. That is among ``readers``, each of which reads the next."""
     cycle = " reads ".join([*readers[readers.index(name) :], name])
     hint = "read a table, or use WITH RECURSIVE in one view"
     raise ViewCycleError.at(reference.location, f"a cycle of views: {cycle}", hint) from None
@@ -60,7 +64,7 @@ class ViewResolver:
         self._resolved: dict[str, ResolvedView] = {}
 
     def resolve(self, view: View, readers: tuple[str, ...] = ()) -> ResolvedView:
-        """Check a view, after those that it reads. ``readers`` are the views that wait for it.
+        """Check a view, after those that it reads. ``readers`` is the chain of views being resolved that leads to it.
 
         Raises:
             PipelineError: one of them is invalid.
@@ -70,7 +74,7 @@ class ViewResolver:
         readers = (*readers, view.name)
         tables: dict[str, SqlTable] = {}
         upstream: dict[str, View] = {}
-        for reference in find_references(view.former):  # it names the views that `select` has copied
+        for reference in find_references(view.former):  # unlike `select`, it has no copies of other views
             source = self.find(reference)
             if isinstance(source, SqlTable):
                 tables[source.name] = source

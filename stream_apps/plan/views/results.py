@@ -1,10 +1,14 @@
-"""Derives the schema of a view's result topic."""
+"""Derives the schema of a view's result topic.
+
+The topic has a record for each changed row, with the cells that the sink writes to the view's Cassandra table. The version of a
+row is its generation and its offset, which decide which of two writes wins.
+"""
 
 from typing import Any
 
 from fluvial.base.results.layout import EXACT, VERSION_FIELDS, ViewLayout
 
-# All other cells are strings, which the sink parses.
+# The Avro type for each CQL type. Cells of other types, except lists, are strings that the sink parses.
 _AVRO_TYPES: dict[str, Any] = {
     **dict.fromkeys(("tinyint", "smallint", "int"), "int"),
     **{name: name for name in ("boolean", "float", "double")},

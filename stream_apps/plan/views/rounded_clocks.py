@@ -1,4 +1,8 @@
-"""Finds the bounds that move in steps, such as ``date_trunc('month', now())``. All times within a step compare alike."""
+"""Finds the comparisons with the clock whose bounds move in steps, such as ``t >= date_trunc('month', now())``.
+
+A bound is the expression of the clock with which a `ClockFilter` node compares a value of each row. If it moves in steps, all
+times within one step compare alike. The planner can then total the events of each step first, and compare only the totals.
+"""
 
 from math import gcd
 
@@ -27,7 +31,7 @@ _CALENDAR_PARTS = (*_UNIT_US, "yearweek", "dow", "isodow", "dayofweek", "doy", "
 
 
 def measure_step(node: ClockFilter) -> int | None:
-    """Return the microseconds, from a minute to a day, of which all bounds of a node are multiples; None if there are none."""
+    """Return the step of a node's bounds in microseconds, from a minute to a day; None if they have no such step."""
     step_us = gcd(*(_find_divisor(bound, node.clock) for bound in _parse_bounds(node)))
     return step_us if step_us >= _MINUTE_US else None
 

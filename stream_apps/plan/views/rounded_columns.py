@@ -2,6 +2,8 @@
 
 Only these may differ between two correct computations of a view. A tolerance in any other column would hide real differences:
 a billionth of ``epoch(now())`` is almost two seconds.
+
+The audit and `fluvial compare` allow a tolerance in these columns, which are called rounded.
 """
 
 import re
@@ -34,7 +36,7 @@ def has_doubles(sql_type: str) -> bool:
 
 
 def find_rounded_columns(view: PlannedView) -> set[str]:
-    """Return the names of these columns. It may include some that have no doubles."""
+    """Return the names of a view's rounded columns. The result may include some that have no doubles."""
     view = view.outline
     rounded: set[str] = set()
     for node in view.nodes:

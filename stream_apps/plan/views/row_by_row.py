@@ -1,6 +1,10 @@
 """Plans queries whose names only DuckDB can resolve, but which read one row at a time.
 
 SELECT item.* FROM orders       becomes     __input0, LATERAL (SELECT item.* FROM (SELECT __c3 AS item) orders)
+
+Such a query becomes a `Map` node, which runs it as a lateral subquery for each input row. The innermost ``SELECT`` gives the
+node's generated columns, like ``__c3``, the names that the user wrote, so DuckDB resolves them itself. A `Field` is such a name
+together with its column.
 """
 
 from collections.abc import Sequence
@@ -33,7 +37,7 @@ def is_row_by_row(query: Tree) -> bool:
 
 
 def as_single_row(fields: Sequence[Field]) -> Tree:
-    """Return a ``FROM`` with one row, in which some fields have their names."""
+    """Return the syntax tree of a ``FROM`` that presents the current input row under the user's table and column names."""
     if any(one.is_hidden for one in fields):
         raise NotDivisibleError(Obstacle.EXPRESSION_AFTER_USING)
     tables = [
@@ -60,7 +64,10 @@ def describe_lateral(builder: Builder, inputs: Sequence[Node], query: Tree) -> t
 
 
 def multiply_rows(node: Node, source: str, computed: dict[str, str]) -> Node:
-    """Return the rows of ``source``, which has any number of them for each row of a node."""
+    """Return a map with any number of rows for each row of a node.
+
+    ``source`` is the SQL of its ``FROM``, and ``computed`` has the expression of each new column.
+    """
     traits = replace(node.traits, is_unique=False)
     return Map(
         inputs=(node,),

@@ -1,7 +1,10 @@
 """Checks saved queries and macros with DuckDB's binder, so that their errors appear before anybody reads them.
 
-Readers may use the clock, chance and tables that workers don't have. So only what no statement can do is refused here, and a
-query that reads such a table is bound when it is read.
+A saved query is a ``CREATE VIEW`` without ``MATERIALIZED``. To bind it means to check its names and types. For that, each table
+is represented by a stand-in: a temporary view with one row of typed nulls.
+
+A saved query runs in a reader's statement, which may use the clock, chance, and tables that workers don't have, such as
+``alerts``. So this only refuses what no statement can do. A query that reads such a table is not bound until it is read.
 """
 
 import re
@@ -34,10 +37,10 @@ _READERS_TABLE = re.compile(r"alerts|series|(archived_|events_|raw:).+")
 def check_saved(
     graph: GraphDraft, views: Sequence[View], resolver: ViewResolver, refused: RefusedViews
 ) -> dict[str, SavedQuery]:
-    """Return the saved queries among all expanded views, by their names in lower case. The others must have been planned.
+    """Check the saved queries among ``views``, and return them by lower-case name. The materialized views must be planned.
 
     Raises:
-        PipelineError: one of them, a macro, or a call of a macro is invalid; or ``refused`` has other views.
+        PipelineError: a saved query, a macro or a call of a macro is invalid, or ``refused`` already has an error.
     """
     saved = [view for view in views if not view.is_materialized]
     if not saved and not graph.macros:
@@ -67,7 +70,7 @@ class _SavedChecker:
         self._unbound_functions = {"fill_gaps"}
 
     def check_view(self, view: View, readers: tuple[str, ...] = ()) -> SavedQuery:
-        """Return a saved query with what it reads. ``readers`` are those that wait for it."""
+        """Check a saved query, and return it with its sources and columns. ``readers`` is the chain of queries leading to it."""
         if view.name not in self._saved:
             with refusing_oversized(view):
                 check_readable(view, f"view {view.name}", ())
@@ -118,7 +121,7 @@ class _SavedChecker:
             _refuse(f"view {view.name}", error, [(view.text, start)], start)
 
     def _create_source(self, reference: Reference, readers: tuple[str, ...]) -> bool:
-        """Create what a name means, and return whether that is possible."""
+        """Create the stand-in for a table or view, and return whether that is possible, because its columns are known."""
         name = reference.name.lower()
         if (view := self._views.get(name)) and not view.is_materialized:
             if view.name in readers:

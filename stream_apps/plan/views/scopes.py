@@ -1,4 +1,8 @@
-"""What the names at one place of a query can mean, as far as its syntax tells. The binder cannot be asked about a part."""
+"""Tracks which tables, columns and lambda parameters are visible at each place of a query's syntax tree.
+
+DuckDB's binder only takes whole queries, so this works from the syntax alone. The expansion of macros and the choice of orders
+subclass `ScopedRewriter`. A `Scope` here is a lexical scope, and is unrelated to the scope of a node.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -12,14 +16,14 @@ from fluvial.stream_apps.plan.views.syntax import Tree, column_of, find, functio
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """All names are in lower case.
+    """The names that are visible at one place of a query. All names are in lower case.
 
     Attributes:
         find_view: returns the query of a declared view; None for another name.
         table_columns: the columns of each table.
         common_tables: the visible entries of ``WITH``, each with the scope of its own query.
         sources: the ``FROM`` of each surrounding query, the innermost first.
-        parameters: those of the surrounding lambda functions.
+        parameters: the parameters of the surrounding lambda functions.
         is_select_list: whether the place is in the select list of the innermost query.
     """
 
@@ -157,7 +161,7 @@ class ScopedRewriter:
         return self.rewrite_children(tree, scope, {})
 
     def rewrite_children(self, tree: Tree, scope: Scope, finished: Mapping[str, Any]) -> Tree:
-        """Return a tree with rewritten children, some of which are already ``finished``."""
+        """Return a tree with rewritten children. ``finished`` has the children that are already rewritten, by key."""
         return {key: finished[key] if key in finished else self.rewrite(child, scope) for key, child in tree.items()}
 
     def replace_part(self, part: Tree, scope: Scope) -> Tree | None:

@@ -1,4 +1,10 @@
-"""Plans one ``SELECT``, clause by clause in the order in which SQL evaluates them."""
+"""Plans one ``SELECT``, clause by clause in the order in which SQL evaluates them.
+
+`SelectPlanner` gets the planned ``FROM``, and adds nodes for ``WHERE``, ``GROUP BY``, ``HAVING``, window functions, ``QUALIFY``,
+the select list, ``DISTINCT`` and ``LIMIT``. Expressions are DuckDB's syntax trees. To lift a subquery means to add a node that
+computes it as a column. A flag is a column with the result of a comparison with the clock. `NotDivisibleError` makes the caller
+run the query as a single node.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -41,7 +47,7 @@ _ALL_ROWS = 1 << 48
 
 
 class SelectPlanner:
-    """Plans one query whose columns have these ``names``."""
+    """Plans one ``SELECT``. ``names`` are those of its result columns, and ``environment`` has what it can read."""
 
     def __init__(self, environment: Environment, query: Tree, names: Sequence[str]) -> None:
         self._builder = environment.builder
@@ -53,7 +59,10 @@ class SelectPlanner:
         self._subqueries = SubqueryPlanner(environment)
 
     def plan(self, source: Relation, where: Sequence[Tree] = ()) -> Relation:
-        """Return the result of the query, whose ``FROM`` gives ``source`` and has left the conditions ``where``."""
+        """Return the result of the query.
+
+        ``source`` is its ``FROM``, and ``where`` has the conditions that are not applied yet.
+        """
         query = self._query
         select, namespace = Namespace(source.fields, self._subqueries.resolve).resolve_select(query["select_list"])
         if len(select) != len(self._names):
@@ -109,7 +118,7 @@ class SelectPlanner:
     def _plan_groups(
         self, node: Node, groups: list[Tree], clauses: dict[str, list[Tree]]
     ) -> tuple[Node, dict[str, list[Tree]]]:
-        """Compute the subqueries and flags that groups and aggregates read, and then these."""
+        """Add the nodes for ``GROUP BY``, and return the last one with ``clauses`` that read its columns."""
         node, columns = self._subqueries.lift(node, [groups, find(clauses, is_aggregate)])
         groups, clauses = substitute([groups, clauses], columns)
         grouped = set(map(signature, groups))

@@ -9,12 +9,16 @@
 2. The counter has restarted if it falls below half, or faster than the greatest rate. After a fall below half it began at zero.
 3. Otherwise it rises by what it exceeds its highest recent reading, so that the way up from a small step back counts once.
 
-``_ts_within(time, earliest, latest)`` is its first argument. The others tell `expiry.bounds` what that cannot exceed.
+``_ts_within(time, earliest, latest)`` returns ``time``. The other arguments tell the planner's analysis of expiry between which
+times the value lies.
+
+`time_series` implements the table functions ``hold``, ``increase`` and ``resample``. A reading is one row of a series, and the
+gap is the longest time that may lie between two neighbouring readings.
 """
 
 from typing import NamedTuple
 
-# So many false readings in a row are bridged.
+# Up to this many false readings in a row are skipped.
 _FALSE_READINGS = 8
 # A step back is remembered for so many readings. Real water meters have needed 23 to recover.
 _RECENT_READINGS = 32
@@ -69,7 +73,10 @@ FROM _ts_risen;
 
 
 class Neighbours(NamedTuple):
-    """A macro that adds columns to each reading. It reads the next one of its key, and some ``earlier_rows``."""
+    """Describes a macro to the planner: its ``parameters``, and the ``columns`` that it adds to each reading.
+
+    The macro reads the next reading of the same key, and up to ``earlier_rows`` previous ones.
+    """
 
     parameters: tuple[str, ...]
     columns: tuple[str, ...]

@@ -1,9 +1,14 @@
-"""The name and the Avro schemas of the shuffle topic, through which the exchanges of all views send their rows."""
+"""The name and the Avro schemas of the shuffle topic, through which the exchanges of all views send their rows.
+
+`SHUFFLE_SCHEMA` is the base, and is used as it is by the released plans that have a shuffle topic of their own.
+`SHARED_SHUFFLE_SCHEMA` is for the topic of all views, so it also says which views a record is for. `BUNDLE_SCHEMA` replaces it
+when tables are routed to task topics: a bundle is one record with the messages of several views.
+"""
 
 from typing import Any
 
 SHUFFLE_SUFFIX = ".shuffle"
-# A shuffled record has changed rows for one `Exchange`. Its sender, offset and sequence tell a repeated record.
+# A shuffled record has changed rows for one `Exchange`. Receivers recognise a repetition by its sender, offset and sequence.
 SHUFFLE_SCHEMA: dict[str, Any] = {
     "type": "record",
     "name": "ShuffledRows",

@@ -1,4 +1,8 @@
-"""Recognises queries with at most one row. Their ``LIMIT`` needs no order."""
+"""Recognises queries with at most one row. Their ``LIMIT`` needs no order.
+
+The functions work on DuckDB's syntax trees. ``single_tables`` has the lower-case names of the visible ``WITH`` queries that are
+known to have at most one row.
+"""
 
 from collections.abc import Iterator, Set
 
@@ -35,7 +39,7 @@ def _has_limit(query: Tree, rows: int) -> bool:
 
 
 def returns_single_row(query: Tree, single_tables: Set[str]) -> bool:
-    """Return whether a query has at most one row, if the ``single_tables`` have."""
+    """Return whether a query is known to have at most one row, after its ``LIMIT``."""
     for entry in query["cte_map"]["map"]:
         single_tables = _add_common_table(single_tables, entry)
     return _has_limit(query, 1) or _selects_single_row(query, single_tables)

@@ -11,6 +11,10 @@ and continues like the last branch.
 
 A group of events with the table's key needs none of this, because it is in one task, and rarely loses a row. If all of its
 sketches are quantile sketches, they are partial results of a single `Reduce`.
+
+A sketch is a list that summarizes many values, for quantiles or distinct counts. Each item, called an entry, combines a slot and
+a payload. In a quantile sketch, these are a logarithmic bin and its number of values. In a distinct sketch, they are the number
+of a word in a bitmap and its bits. A `Reduce` is an aggregate node that stores only its results.
 """
 
 from collections.abc import Callable, Sequence
@@ -52,7 +56,11 @@ def is_sketch(call: Tree) -> bool:
 def plan_sketches(
     builder: Builder, rows: Node, groups: Sequence[Tree], calls: Sequence[Tree], plan_aggregation: PlanAggregation
 ) -> tuple[Node, dict[str, str]]:
-    """Like ``plan_aggregation``, for distinct calls among which is a sketch."""
+    """Plan a ``GROUP BY`` whose aggregate ``calls`` differ from each other, and include a sketch.
+
+    Return a node with a row for each group, and the column of each group and call by its `signature`. ``plan_aggregation`` plans
+    the ordinary aggregates.
+    """
     rows, group_columns, plain_calls = compute_arguments(builder, rows, groups, calls)
     key = tuple(dict.fromkeys(group_columns))
     if reduced := _reduce(builder, rows, key, plain_calls):
@@ -98,7 +106,7 @@ def _as_double(builder: Builder, value: Tree) -> Tree:
 def _merge_branches(
     builder: Builder, rows: Node, key: tuple[str, ...], calls: Sequence[Tree], plan_aggregation: PlanAggregation
 ) -> tuple[Node, list[str]]:
-    """Like `_reduce`, for any calls."""
+    """Return the groups with a column for each call, from a branch for each sketch and one for the other calls."""
     others = [call for call in calls if not is_sketch(call)]
     if len(calls) > 1:
         rows = _require_arguments(builder, rows, calls)
@@ -159,6 +167,7 @@ class _EntryPlanner:
         return self._compute(rows, "entry", f"{slot} * {SLOT_STEP} + {payload}::BIGINT")
 
     def _merge(self, rows: Node, sketch: str) -> tuple[Node, str, str]:
+        """Plan ``merge_sketches``. Return a row for each slot of each group, with the columns of the slot and the payload."""
         # Two steps, because the limits of a step count its rows, but not the lists that it builds before it unnests them.
         rows, entry = self._compute(rows, "entry", f"unnest(if(len({sketch}) > 0, {sketch}, [NULL]))")
         rows, part = self._compute(rows, "part", f"unnest(__split_entry({entry}))")

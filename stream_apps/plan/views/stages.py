@@ -2,6 +2,10 @@
 
 Each rule has a file in `rules` or `compact`, whose docstring shows a plan before and after it. Most rules replace a single
 node, and `each_node` applies them to a whole plan. From the stage "share and prune" on, a plan has no unused columns.
+
+`planner` calls `apply_stages` on the translation of a query. A plan is passed around as its last node, ``root``. A stage here is
+a group of rules, and is unrelated to the stages of a worker. In their names, a total is an aggregate that is updated from changes
+alone, and a top is a top N.
 """
 
 from collections.abc import Callable
@@ -67,7 +71,7 @@ class Context:
     approach: Approach
 
 
-# It gets the last node of a plan, and returns the last node of a plan with the same rows.
+# A rule gets the last node of a plan, and returns the last node of a plan with the same rows.
 type Rule = Callable[[Context, Node], Node]
 
 
@@ -97,11 +101,13 @@ def _keep_shuffle_topic(context: Context, root: Node) -> Node:
 
 
 def _rename_like_outline(context: Context, root: Node) -> Node:
+    """Give the result columns the generated names that they have in the outline, which all plans of a view share."""
     sources = dict(zip(context.outline.result_columns, context.outputs, strict=True))
     return root if context.outputs == context.outline.result_columns else rename_outputs(root, sources)
 
 
 def _prepare_for_backlogs(builder: Builder, node: Node) -> Node:
+    """Let a stateful node batch and sort a large input, and store its rows by an integer key if it has one."""
     if not isinstance(node, Recompute):
         return node
     return order_scopes(builder.types, replace(node, batches_backlogs=True, sorts_backlogs=True))

@@ -1,4 +1,8 @@
-"""The steps that store a table and run the nodes of a view, and the descriptions that their checkpoints store."""
+"""The steps that store a table and run the nodes of a view, and the descriptions that their checkpoints store.
+
+A step is what a worker runs on each partition of a topic. A description is a dict with a text for each part of a declaration,
+such as a column or an option. `fluvial plan` compares the stored description with the present one to say what has changed.
+"""
 
 import re
 from dataclasses import dataclass
@@ -12,13 +16,13 @@ from fluvial.stream_apps.plan.views.nodes import SHUFFLE
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.table_schemas import list_record_key_columns
 
-# Followed by the name of a table: that of its step, its state and its rebuild.
+# This prefix and the name of a table form the name of the table's step, of its state and of its rebuild.
 TABLE_PREFIX = "table:"
-# In the component of a view with a clock: its value in the last finished epoch.
+# Keys in a view's part of a checkpoint. For a view that reads the clock: the time of the last finished epoch.
 CLOCK_MS = "clock_ms"
-# In that of a view with an `id_key`: true.
+# True for a view whose published ids are derived from key columns.
 HAS_IDS_BY_KEY = "has_ids_by_key"
-# Beside it: the names of these columns.
+# The names of these key columns.
 ID_KEY = "id_key"
 _GRAPH = "fluvial.stream_apps.views.runtime.graph:ViewGraph"
 # Spaces outside of quotes are only formatting.
@@ -84,7 +88,7 @@ class TableStep(Step):
 
     Attributes:
         starter: the class that gives the table a state if a checkpoint lacks one. Like ``operator``, it is a name.
-        guess_check: likewise the function that refuses the events for which a router has guessed the wrong task.
+        guess_check: the name of the function that refuses the events for which a router has guessed the wrong task.
     """
 
     operator = "fluvial.stream_apps.views.runtime.table_operator:TableOperator"
@@ -110,7 +114,7 @@ class TableStep(Step):
 
     @property
     def declaration_digest(self) -> str:
-        """Unlike `digest`, it covers all columns, and the record key."""
+        """A digest of the table's description and of all its columns. Unlike `digest`, it covers the record key too."""
         columns = [(column.name, column.type) for column in self.table.columns]
         return digest_text(ascii((self.describe(), columns)))
 
@@ -123,7 +127,7 @@ class TableStep(Step):
 
 @dataclass(frozen=True)
 class ViewStep(Step):
-    """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
+    """Runs the nodes of a view that belong to one topic. ``place`` names its table, or is `SHUFFLE` for the shuffle topic."""
 
     operator = "fluvial.stream_apps.views.runtime.view_operator:ViewOperator"
     graph = _GRAPH

@@ -1,4 +1,9 @@
-"""Plans the subqueries in expressions. Each becomes a node that adds a column, and reads the subquery's rows as ``__input1``."""
+"""Plans the subqueries in expressions. Each becomes a node that adds a column, and reads the subquery's rows as ``__input1``.
+
+A correlated subquery reads columns of the outer row, which is the row of the surrounding query. If it can be decorrelated, which
+means computed once for all keys, it becomes a join instead. ``IN`` and ``EXISTS`` can become semi joins. Expressions are DuckDB's
+syntax trees, and are called resolved once their names are replaced by the columns of nodes.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -37,7 +42,7 @@ from fluvial.stream_apps.plan.views.syntax import (
     walk,
 )
 
-# In the tree of a subquery: the number of its plan.
+# The key under which `resolve` adds the index of a subquery's plan to its syntax tree.
 _PLAN = "plan"
 
 
@@ -156,7 +161,10 @@ class SubqueryPlanner:
         return result
 
     def filter_source(self, source: Relation, conditions: Sequence[Tree]) -> Node:
-        """Like `filter`, for the ``FROM`` of a query. Its joins may change their order, and follow ``IN`` and ``EXISTS``."""
+        """Apply the conditions of ``WHERE`` to the ``FROM`` of a query.
+
+        If the builder allows it, ``IN`` and ``EXISTS`` become semi joins, which are reordered together with the other joins.
+        """
         if not self._builder.is_reordering or self._builder.is_compacting:
             return self.filter(source.node, conditions)
         plain = [condition for condition in conditions if not find(condition, is_subquery)]

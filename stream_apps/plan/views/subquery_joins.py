@@ -3,6 +3,10 @@
 FROM devices d, LATERAL (…) latest                  devices INNER JOIN latest
 SELECT (SELECT count(*) …) FROM devices             devices LEFT JOIN counts, then coalesce(count, 0)
 FROM readings WHERE t = (SELECT max(t) …)           readings INNER JOIN maxima, with t in the key
+
+The outer rows are those of the surrounding query. `Decorrelated` has the subquery's rows, the conditions that match them with an
+outer row, and its items, which are the expressions of its select list. A subquery that is a total has a result even for a key
+without rows. One that is nearest takes only the row closest in time, and becomes an ``ASOF`` join.
 """
 
 from collections.abc import Collection, Sequence
@@ -67,7 +71,7 @@ def join_subquery(
 
 
 def is_null_without(columns: Collection[str], expression: Tree) -> bool:
-    """Return whether an expression is null wherever all of some columns are."""
+    """Return whether an expression is known to be null in each row in which all ``columns`` are null."""
     if column := column_of(expression):
         return column in columns
     if expression["type"] in _STRICT_COMPARISONS:

@@ -1,4 +1,8 @@
-"""DuckDB's syntax trees: parsing, searching, rewriting and printing them."""
+"""DuckDB's syntax trees: parsing, searching, rewriting and printing them.
+
+A `Tree` is the JSON form of a query or an expression, as nested dicts and lists. Expressions are the dicts with the key "class".
+The module also asks DuckDB for types and constant values, in one shared database without tables. Most results are cached.
+"""
 
 import json
 import re
@@ -99,7 +103,7 @@ def parse_query(query: str) -> Tree:
 
 
 def _normalize_case(part: Tree) -> Tree:
-    """The parser keeps the case of a few keywords, which must not change the digest of a plan."""
+    """Normalize the few keywords whose case the parser keeps, because it must not change the digest of a plan."""
     if part.get("class") == "TYPE":
         part["type_name"] = part["qualified_name"]["path"][-1] = part["type_name"].upper()
     elif part.get("class") == "COLLATE":
@@ -198,12 +202,12 @@ def print_order(value: str, order: Tree) -> str:
 
 
 def reference(column: str) -> Tree:
-    """Return the expression that is a column."""
+    """Return the syntax tree of a reference to a column."""
     return {"class": "COLUMN_REF", "type": "COLUMN_REF", "alias": "", "column_names": [column]}
 
 
 def column_of(expression: Tree) -> str | None:
-    """Return the name that an expression is, if it is just one name."""
+    """Return the name of the column if an expression is an unqualified column reference; otherwise None."""
     names = expression.get("column_names", ())
     return names[0] if len(names) == 1 else None
 
@@ -267,7 +271,7 @@ def rewrite(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
 
 
 def rewrite_children(tree: Tree, replace: Callable[[Tree], Tree | None]) -> Tree:
-    """Like `rewrite`, but for the parts of an expression only."""
+    """Return a copy of an expression in which `rewrite` is applied to its children, but not to the expression itself."""
     return {key: child if key == "subquery" else rewrite(child, replace) for key, child in tree.items()}
 
 

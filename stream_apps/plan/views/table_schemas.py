@@ -1,4 +1,9 @@
-"""The topic and the Avro schema of a table that is declared in SQL."""
+"""Derives the Kafka topic, the record key and the Avro schema of a table that is declared in SQL.
+
+A changing table is one with a primary key, whose records replace and delete rows. Its records may be copied from an external
+topic, and may be change data, which comes from a database's log. The identity of a table of events is the list of columns by
+which a repeated event is recognised.
+"""
 
 import json
 from typing import Any
@@ -28,7 +33,7 @@ NARROW_INTEGERS = ("TINYINT", "SMALLINT", "INTEGER", "UTINYINT", "USMALLINT", "U
 
 
 def table_schema(table: SqlTable) -> dict[str, Any]:
-    """Return the Avro schema of a table's records, with its `fluvial.base.formats.avro.tables.TableRules`.
+    """Return the Avro schema of a table's records. It also has the table's rules, such as its keys and checks.
 
     Raises:
         PipelineError: a table cannot have the type of a column.
@@ -63,7 +68,7 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
 
 
 def origin_columns(table: SqlTable) -> tuple[SqlColumn, ...]:
-    """Return the fields that are the version of change data. They are part of the digests of plans."""
+    """Return the fields that order the versions of a row in change data. They are part of the digests of plans."""
     return tuple(map(SqlColumn, ORIGIN_TYPES, ORIGIN_TYPES.values(), strict=True)) if table.has_change_data else ()
 
 
@@ -111,7 +116,10 @@ def _describe_hashed_type(column: SqlColumn) -> str:
 
 
 def list_record_key_columns(table: SqlTable) -> list[str]:
-    """All versions of a row, and all repetitions of an event, must get to the same partition."""
+    """Return the columns that form the Kafka record key.
+
+    They are chosen so that all versions of a row, and all repetitions of an event, get to the same partition.
+    """
     if table.key is not None:
         return [table.key]
     if table.primary_key or table.identity:

@@ -4,6 +4,9 @@
 
 The step comes from the arguments. DuckDB evaluates the expression for one time, which gives the origin, whatever offsets and
 casts the expression has.
+
+The step is the regular distance between the times of a column. The resulting `TimeGrid` has that step, the origin (one time on
+the grid) and the time zone. It becomes a hint for the readers of the view.
 """
 
 from collections.abc import Iterator
@@ -65,6 +68,7 @@ class _Tracer:
         self._scanned = {column for node in view.nodes if isinstance(node, Scan) for column in node.fields}
 
     def find_step(self, column: str) -> TimeGrid | None:
+        """Return the grid of a column of the nodes; None if its values are not known to be regular."""
         rounding = self._follow_column(column, frozenset())
         if rounding is None:
             return None
@@ -90,6 +94,7 @@ class _Tracer:
         return roundings.pop() if len(roundings) == 1 else None
 
     def _list_definitions(self, node: Node, column: str) -> Iterator[str]:
+        """Yield the SQL by which a node computes a column, if it does."""
         if isinstance(node, Fold) and node.bucket == column:
             yield f"time_bucket(to_microseconds({node.width_us}), {_SAMPLE_TIME}::{self._view.types[column]})"
         elif isinstance(node, Map) and node.computed.get(column, column) != column:
@@ -101,6 +106,7 @@ class _Tracer:
             yield node.select[column]
 
     def _follow(self, expression: Tree, visited: frozenset[str]) -> _Rounding | None:
+        """Return the rounding that an expression applies. ``visited`` has the columns that are already being followed."""
         if column := column_of(expression):
             return self._follow_column(column, visited)
         function, arguments = function_of(expression), arguments_of(expression)

@@ -1,4 +1,9 @@
-"""Finds what conditions and series say about the order of times."""
+"""Finds how far apart the time columns of a row can be, from conditions and from generated series.
+
+For example, ``a <= b + INTERVAL 1 MINUTE`` gives the `TimeOrder` ``(a, b, 60_000_000)``. Joins use this to read only the rows
+within an interval, and the analysis of expiry to derive a bound on one time from a bound on another. ``types`` has the SQL type
+of each column.
+"""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -25,14 +30,14 @@ _LATERAL_CALL = re.compile(
 
 
 def find_time_orders(types: Mapping[str, str], conditions: Iterable[Tree]) -> Iterator[TimeOrder]:
-    """Yield what some comparisons of shifted times imply."""
+    """Yield a `TimeOrder` for each comparison of two time columns, to which constant intervals may be added."""
     for smaller, greater in _list_comparisons(conditions):
         if (earlier := _split_shift(types, smaller)) and (later := _split_shift(types, greater)):
             yield earlier[0], later[0], later[1] - earlier[1]
 
 
 def list_filtered_orders(node: Map, types: Mapping[str, str]) -> list[TimeOrder]:
-    """Return the orders in the rows that pass a map. Unlike a join, it also knows ``later - earlier < interval``."""
+    """Return the orders that hold in the rows which pass a map. This also knows ``later - earlier < interval``."""
     conditions = conjuncts_of(parse_expression(node.where)) if node.where else []
     orders = list(find_time_orders(types, conditions))
     for smaller, greater in _list_comparisons(conditions):

@@ -5,6 +5,10 @@ All three take the span from one reading to the next, and cut it at the edges of
 change the windows near it, and views can forget the older ones.
 
 They are no macros of DuckDB, because a macro cannot name a column after its argument.
+
+A reading is a row of the input, with a key and a time. ``hold`` gives each window the readings that were in force during it, with
+their seconds. ``increase`` divides the rise of a counter among the windows. ``resample`` gives the value at the start of each
+window. Calls are read from SQL tokens, so that readers' statements can be expanded too. Internal columns begin with ``_ts_``.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -33,7 +37,7 @@ class SeriesCall:
     arguments: Mapping[str, Sequence[Token]]
 
     def print(self, parameter: str, default: str = "") -> str:
-        """Return an argument as an operand."""
+        """Return the SQL of an argument in parentheses, or ``default`` if the call lacks it."""
         return f"({_join(self.arguments[parameter])})" if parameter in self.arguments else default
 
 
@@ -102,7 +106,7 @@ def _join(tokens: Sequence[Token]) -> str:
 
 
 def read_call(tokens: Sequence[Token]) -> SeriesCall:
-    """Return the call that some tokens are. Raises like `expand_series`."""
+    """Parse the tokens of a call. Raises `PipelineError` if it has the wrong arguments."""
     function = tokens[0].name.lower()
     required, optional = SERIES_FUNCTIONS[function]
 
@@ -129,7 +133,7 @@ def read_call(tokens: Sequence[Token]) -> SeriesCall:
 
 
 class Windows:
-    """Prints expressions for the windows of a call. Those of less than a day have equal lengths, also when clocks change."""
+    """Writes the SQL for the windows of a call. Windows shorter than a day have equal lengths, also when clocks change."""
 
     def __init__(self, call: SeriesCall) -> None:
         self.size = f"{call.print('size')}::INTERVAL"
@@ -152,7 +156,10 @@ class Windows:
         return f"greatest(1, ceil((epoch_us({until}) - epoch_us({start})) / ({shortest}))::BIGINT)"
 
     def cut(self, spans: str, steps: str, earliest: str, latest: str) -> str:
-        """Return a row for each window of some spans, from that at ``_ts_first`` on. No start is beyond the two times."""
+        """Return a query with a row for each window of each span, from the window at ``_ts_first`` on.
+
+        ``steps`` is the number of windows. ``earliest`` and ``latest`` are times that bound their starts. All arguments are SQL.
+        """
         start = f"_ts_within({self.advance('_ts_first', '_ts_step')}, {self.start(earliest)}, {latest})"
         numbered = f"SELECT *, unnest(range({steps})) AS _ts_step FROM {spans}"
         return f"SELECT * EXCLUDE (_ts_step), {start} AS window_start FROM ({numbered})"
@@ -225,7 +232,11 @@ def _print_held_pieces(call: SeriesCall, windows: Windows, readings: str, is_due
 
 
 def _print_increase(call: SeriesCall, windows: Windows, table: str) -> str:
-    """Without ``max_gap``, no increase is lost: that of a longer step counts in its last part."""
+    """Return the query of ``increase``.
+
+    Without ``max_gap``, no increase is lost: if readings are more than the default gap apart, all of the rise counts in that last
+    gap.
+    """
     gap = _print_gap(call)
     readings = _print_readings(call, table, "", call.print("value"))
     keys = ", ".join(_name_keys(call))
@@ -265,7 +276,7 @@ def _print_gap(call: SeriesCall) -> str:
 
 
 def _list_keys(call: SeriesCall) -> list[Sequence[Token]]:
-    """Several are written as ``(site, meter)``. DuckDB prints that as ``"row"(site, meter)``."""
+    """Return the tokens of each key column. Several are written as ``(site, meter)``, or by DuckDB as ``"row"(site, meter)``."""
     tokens = call.arguments["key"]
     words = [token.name.lower() for token in tokens]
     listed = tokens[words.index("(") :] if words[:2] == ["row", "("] or words[0] == "(" else ()
@@ -273,7 +284,10 @@ def _list_keys(call: SeriesCall) -> list[Sequence[Token]]:
 
 
 def _name_keys(call: SeriesCall) -> list[str]:
-    """``hold`` keeps the columns of the readings. Without a copy of the key, a filter on it limits what is read."""
+    """Return the SQL by which the generated query refers to each key column.
+
+    ``hold`` keeps the columns of the readings, and uses these instead of copies, so that a filter on the key limits what is read.
+    """
     if call.function == "hold":
         return list(map(_join, _list_keys(call)))
     return [f"_ts_key{number}" for number in range(len(_list_keys(call)))]

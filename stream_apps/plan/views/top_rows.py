@@ -1,7 +1,8 @@
 """Finds the top N that a view ends with, and numbers its rows for the table.
 
 If a count were a clustering column, each of its changes would leave a tombstone in the one partition, and Cassandra refuses to
-read across 100,000 of them. So such a table is clustered by `PLACE`, and keeps the same N primary keys for ever.
+read across 100,000 of them. So such a table is clustered by the place of each row, which is its row number in the top N, and
+keeps the same N primary keys for ever.
 """
 
 from dataclasses import replace
@@ -16,7 +17,10 @@ from fluvial.stream_apps.plan.views.windows import plan_places
 
 
 def find_top(node: Node) -> Recompute | None:
-    """Return the top N of which a node has some or all rows, with any further columns."""
+    """Return the top N from which the rows of a node come, through maps, exchanges and window functions.
+
+    Return None if there is none, or if N is too large for one Cassandra partition.
+    """
     while not (isinstance(node, Recompute) and node.kind == "top"):
         is_window = isinstance(node, Recompute) and node.kind in ("window", "ranking")
         if not (is_window or isinstance(node, Exchange) or (isinstance(node, Map) and not node.multiplies)):
@@ -31,7 +35,7 @@ def is_rank_of(top: Recompute, column: str) -> bool:
 
 
 def add_places(builder: Builder, result: Relation, layout: ViewLayout | None) -> tuple[Relation, tuple[str, ...]]:
-    """Return the same result from a node that also has the places which a layout needs, and `PlannedView.place_columns`."""
+    """Return a result whose node also numbers the rows, and the column with that place, if the layout needs one."""
     if layout is None or not layout.placed_columns:
         return result, ()
     columns = {one.name: one.column for one in result.fields}

@@ -1,7 +1,11 @@
-"""Plans counts, sums, means and extremes, whose cost does not grow with their group. See `Total`.
+"""Plans counts, sums, means and extremes as a `Total`: a node whose cost for a change does not grow with the group.
 
 Each aggregate keeps a few partial columns. A changed row is turned into partials too, negative ones if it is removed, and is
 merged with the group's previous row: ``avg(x)`` keeps ``sum`` and ``count``, and removing x = 3 merges (−3, −1).
+
+A removal can make a partial result stale, as when it takes away the maximum. The node's SQL then sets `IS_STALE`, and the worker
+computes the group again from its stored rows. In that SQL, ``__input0`` has the changed rows, with a `SIGN` of 1 or −1, and
+``__input1`` has the previous results.
 """
 
 import re
@@ -107,7 +111,7 @@ class TotalPlanner:
         return only_if(f"{count} > 0", print_mean(self._builder, total, count, self._builder.types[argument]))
 
     def merge_partitions(self, formula: str) -> str:
-        """Return what `add` has returned as an aggregate over the partials of several partitions."""
+        """Rewrite a formula from `add` into an aggregate that merges the partial results of several partitions."""
         return re.sub(r"__c\d+", lambda column: self._merged[column[0]], formula)
 
     def build(self) -> Total:
@@ -142,6 +146,11 @@ class TotalPlanner:
         )
 
     def _add_partial(self, sql_type: str, of_row: str, merge: str) -> str:
+        """Add a partial column unless an equal one exists, and return its name.
+
+        ``of_row`` is its SQL for one changed row. ``merge`` is the aggregate that combines its values, with ``{}`` for the
+        column.
+        """
         of_row = f"CAST({of_row} AS {sql_type})"
         for column, existing in self._of_row.items():
             if existing == of_row and self._merged[column] == merge.format(column):

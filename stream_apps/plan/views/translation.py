@@ -1,7 +1,11 @@
 """Translates the query of a view into nodes, before any rule has improved them.
 
 `queries` does this for a single query. This module tells it how to read tables and other views, and adds the nodes that follow
-the query: those that number the places of a top N, turn rows into alerts, or check totals for an overflow.
+the query: those that number the places of a top N, turn rows into alerts, or send totals of Python functions' results through an
+exchange.
+
+A view reads another view in one of two ways: it scans the view, which means that it takes its changes, or it includes a copy of
+its query. A lossy type is one whose values cannot pass from one node to the next, such as ``VARIANT``.
 """
 
 from collections.abc import Mapping, Sequence
@@ -115,7 +119,7 @@ def translate_query(
 def add_last_nodes(
     builder: Builder, result: Relation, view: View, key: tuple[str, ...], time: str | None
 ) -> tuple[Node, tuple[str, ...]]:
-    """Return the last node of a view whose query has a result, and its `PlannedView.alert_columns`."""
+    """Add the nodes that follow a view's query. Return the last node, and the columns that describe an alert, if any."""
     if view.alert is None:
         return check_totals(result.node), ()
     root, alert_columns = plan_alert(builder, result, view.alert, key, time)
@@ -175,6 +179,7 @@ def _describe_table(table: SqlTable | PlannedView) -> list[tuple[str, str]]:
 
 
 def _read_table(builder: Builder, table: SqlTable) -> Relation:
+    """Return the rows of a table, with the nodes that keep expired events or drop repeated ones, if it needs these."""
     scan = builder.scan(table)
     columns = {name: column for column, name in scan.fields.items()}
     node = keep_events(scan, table) if builder.on_expiry == "keep" else scan

@@ -1,4 +1,4 @@
-"""Walks over the nodes of a plan. Several nodes can share an input."""
+"""Lists, rewrites and searches the nodes of a plan, which is given by its last node. Several nodes can share an input."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -66,12 +66,15 @@ def reads_events(root: Node) -> bool:
 
 
 def before_exchange(node: Node) -> Node:
-    """Return the rows of a node where they are computed."""
+    """Return the input of a node that is an exchange, and any other node itself."""
     return node.inputs[0] if isinstance(node, Exchange) else node
 
 
 def exchange_like(model: Node, rows: Node) -> Node:
-    """Return rows that follow from ``before_exchange(model)``, in the partitions of ``model``."""
+    """Return ``rows``, repartitioned in the same way as ``model`` if that is an exchange.
+
+    Rules use this to put an exchange back, after they have replaced the node that `before_exchange` returned.
+    """
     if not isinstance(model, Exchange):
         return rows
     is_unique = rows.traits.is_unique and is_gathered(rows, rows.traits.key)

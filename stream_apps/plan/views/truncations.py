@@ -1,4 +1,8 @@
-"""Tells whether a column is known to be the UTC day, month or year of a time, from the expressions that compute both."""
+"""Tells whether a column is known to be the UTC day, month or year of a time, from the expressions that compute both.
+
+The choice of a Cassandra layout uses this to decide whether a view needs time buckets, and whether one of its own columns can
+serve as the bucket. ``types`` has the SQL type of each column of the nodes.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -32,6 +36,7 @@ class _Truncation:
     unit: str = ""
 
     def widen(self, unit: str) -> "_Truncation":
+        """Return this truncation, rounded down further to ``unit`` if that is coarser."""
         return _Truncation(self.source, max(self.unit, unit, key=_UNITS.index))
 
 

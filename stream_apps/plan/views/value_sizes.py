@@ -1,6 +1,8 @@
-"""The functions whose result can be any number of times larger than their arguments, and its size in bytes as SQL.
+"""Formulas for the size of the results of SQL functions that can be far larger than their arguments, such as ``repeat``.
 
-In a formula, ``__a0`` is the first argument, and so on. `memory_meter` defines ``__bytes`` and ``__number``.
+`metering` puts these into a statement, so that it can refuse a value before DuckDB builds it. A `Formula` takes the syntax trees
+of a call's arguments, and returns SQL for the size in bytes. In that SQL, ``__a0`` is the first argument, and so on.
+``__bytes(x)`` is the size of a value, and ``__number(x)`` is a number, time or interval as a double.
 """
 
 import re
@@ -90,6 +92,7 @@ def _measure_regexp_replace(arguments: Sequence[Tree]) -> str | None:
 
 
 def _refine(upper_bound: str, expensive_formula: str) -> str:
+    """Return SQL that only evaluates the exact, expensive formula if the cheap upper bound is large."""
     return f"CASE WHEN {upper_bound} <= {4 * SMALL_BYTES} THEN {upper_bound} ELSE {expensive_formula} END"
 
 
@@ -128,6 +131,7 @@ def _measure_format(arguments: Sequence[Tree]) -> str | None:
 
 
 def _add_widths(fields: Sequence[str], width_arguments: Sequence[int]) -> str | None:
+    """Return the formula for the widths of a template's fields. ``width_arguments`` numbers the arguments that give one."""
     literal_widths = sum(map(int, re.findall(r"\d{1,18}", " ".join(fields))))
     if literal_widths <= SMALL_BYTES and not width_arguments:
         return None

@@ -2,6 +2,10 @@
 
 Most views only ever get the plan of the usual `Approach`. Another one is planned if that needs events which a retention lets
 expire, if ``fluvial apply`` looks for the plan that loses the least history, or if a view was deployed with it.
+
+An `Approach` has three choices: whether joins are reordered, whether the plan is compact (summarizes events early, instead of
+storing each), and its variant (a slower plan that keeps more results of expired events). The usual approach reorders, and is
+neither compact nor a variant.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,7 +24,10 @@ from fluvial.stream_apps.plan.views.syntax import PlanTooLargeError
 
 
 class ViewPlans:
-    """The plans of a view. With each approach, it scans the plans that the ``materialized`` views have with the same one."""
+    """Makes and caches the plans of one view.
+
+    ``materialized`` has the plans of the views that it reads. A plan scans those of them that were made with the same approach.
+    """
 
     def __init__(self, request: PlanRequest, materialized: "Sequence[ViewPlans]") -> None:
         self._request = request
@@ -73,6 +80,7 @@ class ViewPlans:
         return varied if varied and varied.variant else self.plan(replace(approach, variant=None))
 
     def _plan_compact(self, approach: Approach) -> PlannedView:
+        """Return the compact plan if it stores other rows than the regular plan, and else the regular plan."""
         regular_approach = replace(approach, is_compact=False)
         regular = self.plan(regular_approach)
         scans_compact_plan = any(

@@ -1,6 +1,9 @@
 """Lets a view take the changes of the views that it reads, instead of including their queries.
 
 readings → total by hour → total by day       becomes      ViewScan(hours) → total by day
+
+To scan a view means to take its changes through a `ViewScan` node, so that the work is done once for all readers. This module
+decides which views are scanned and creates that node. It also renames the result columns of a plan, whose names are generated.
 """
 
 from collections.abc import Mapping
@@ -17,12 +20,12 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes
 
 
 def can_be_scanned(view: PlannedView) -> bool:
-    """Return whether its readers can take its changes."""
+    """Return whether other views can take the changes of a view."""
     return bool(view.tables) and not view.declared.alert
 
 
 def is_worth_scanning(view: PlannedView) -> bool:
-    """Return whether its readers should take its changes.
+    """Return whether other views should take the changes of a view.
 
     A view that only filters or joins events is better included: a reader can then aggregate them without storing a copy.
     """
@@ -36,13 +39,13 @@ def is_worth_scanning(view: PlannedView) -> bool:
 
 
 def keeps_types(view: PlannedView) -> bool:
-    """Return whether a reader gets from its rows the same types and values as from its query."""
+    """Return whether scanning a view gives the same types and values as including its query."""
     has_lossy_column = any(is_lossy(column.type) for column in view.columns)
     return not has_lossy_column and view.special_cases.isdisjoint((SpecialCase.LOSSY_TYPE, SpecialCase.UNTYPED_NULL))
 
 
 def scan_view(builder: Builder, view: PlannedView) -> Relation:
-    """Return the rows of a view."""
+    """Return a `ViewScan` node for a view, with the names of its columns."""
     declared = dict(zip(view.outputs, view.columns, strict=True))
     renamed = {output: builder.new_column(column.type, column.name) for output, column in declared.items()}
     if view.time is not None:
@@ -78,7 +81,7 @@ def digest_steps(view: PlannedView) -> str:
 
 
 def _rename_traits(traits: Traits, new_names: Mapping[str, str]) -> Traits:
-    """Return what remains known if only some columns stay."""
+    """Return what is known about a node's rows if only the columns in ``new_names`` stay, under these names."""
     partitioning = None
     if traits.partitioning is not None and set(traits.partitioning) <= new_names.keys():
         partitioning = tuple(new_names[column] for column in traits.partitioning)

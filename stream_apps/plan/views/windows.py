@@ -3,6 +3,10 @@
 lag(x) OVER (PARTITION BY k ORDER BY t)           scope k, position t, one row before
 sum(x) OVER (PARTITION BY k ORDER BY t)           scope k, position t, all rows before
 rank() OVER (PARTITION BY k ORDER BY x) <= 3      scope k, position x, the first three rows
+
+Each becomes a `Recompute` node, which runs SQL over a part of its stored input after a change. Its `Access` says which part: the
+scope has the columns of ``PARTITION BY``, the position is the first column of ``ORDER BY``, and the reach is how far before and
+after its own row a function reads. For a top N, ``head`` is the number of first rows that are read.
 """
 
 from collections.abc import Mapping, Sequence
@@ -174,7 +178,7 @@ def limit_ranking(node: Node, conditions: Sequence[Tree]) -> Node:
 
 
 def plan_limit(builder: Builder, node: Node, orders: Sequence[Tree], limit: int, offset: int) -> Node:
-    """Return some rows in the order of plain columns. Each partition passes on its own first rows only."""
+    """Plan ``ORDER BY … LIMIT … OFFSET`` over plain columns. Each partition passes on only its own first rows."""
     access = (
         order_scope(builder, Access(before=WHOLE_SCOPE, after=WHOLE_SCOPE, head=limit + offset), orders) or Access()
     )
@@ -196,7 +200,7 @@ def plan_limit(builder: Builder, node: Node, orders: Sequence[Tree], limit: int,
 
 
 def plan_places(builder: Builder, node: Node, call: Tree) -> Recompute:
-    """Return the rows of a top N with a ``row_number()`` over plain columns, which also identifies them."""
+    """Return the rows of a top N with a column for ``call``, a ``row_number()`` that also becomes the identity of a row."""
     ranking = _plan_window(builder, node, [call])
     access = builder.choose_access(filter(None, map(column_of, call["partitions"])))
     select = {**ranking.select, IDENTITY: ranking.select[ranking.columns[-1]]}
@@ -223,7 +227,7 @@ def plan_sessions(builder: Builder, node: Node, key: Sequence[Tree], time: Tree,
 def plan_neighbours(
     builder: Builder, node: Node, name: str, key: Sequence[Tree], arguments: Mapping[str, Tree]
 ) -> Recompute:
-    """Return a node that also has the columns of one of the `NEIGHBOUR_MACROS`."""
+    """Return a node with the columns that the macro ``name`` computes from the neighbours of each row in a time series."""
     macro = NEIGHBOUR_MACROS[name]
     node, (time, value, *key_columns) = builder.compute(
         node, [arguments["time_column"], arguments["value_column"], *key]

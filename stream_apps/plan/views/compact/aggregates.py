@@ -1,8 +1,13 @@
-"""Computes the aggregates of joined events from their `EarlyTotals`.
+"""Rewrites an aggregate over joined events, so that the events are totalled before the join and need not be stored.
 
 avg(celsius)                    becomes     the sum of the early sums, over that of the early counts
 count(DISTINCT visitor)         stays, and the visitor is a group of the early totals
 sum(items * price)              see `arithmetic`
+
+These early totals have one row, called a summary, for all events that later nodes treat alike. `EventValues` collects the groups
+of the summaries, and `EarlyTotals` their aggregates. An `EventPath` has the nodes between the events and the aggregate, which are
+planned again over the summaries. An expression is mixed if it reads both the events and the joined rows. A pick is an aggregate
+such as ``arg_max``, and a wide number has more than 18 digits. `NotCompactError` means that the rewrite is impossible.
 """
 
 from collections.abc import Sequence
@@ -68,7 +73,11 @@ def compact_aggregation(
 def aggregate_before_flags(
     builder: Builder, rows: Node, key: Sequence[str], calls: Sequence[Tree]
 ) -> tuple[Node, list[Tree]] | None:
-    """Like `compact_aggregation`, for the regular plan. A flag would store all events, and update a whole month at its end."""
+    """Total the events before a flag, which is a column that compares them with the clock, in a regular plan.
+
+    Over single events, the flag would store them all, and update a whole month of them when that month ends. The arguments and
+    the result are those of `compact_aggregation`.
+    """
     steps: list[tuple[Node, int]] = []
     paths = []
     while isinstance(rows, Map) or (isinstance(rows, ClockFilter) and rows.flag):
@@ -83,7 +92,7 @@ def aggregate_before_flags(
 
 
 def _stores_events_for_ever(builder: Builder, events: Node, key: Sequence[str], calls: Sequence[Tree]) -> bool:
-    """Return whether an aggregate of all time needs a second level, even without a join."""
+    """Return whether an aggregate without a time among its groups would store all events, even without a join."""
     if any(is_time(builder.types[column]) for column in key):
         return False
     # `distinct_counts` keeps the values of plain types.
@@ -135,7 +144,7 @@ def rewrite_aggregate(totals: EarlyTotals, call: Tree) -> Tree:
 
 
 def _choose_own_filter(totals: EarlyTotals, call: Tree) -> str:
-    """Return the condition that gives an aggregate totals of its own; an empty text if it can share them. See `own_counts`."""
+    """Return an always-true condition that keeps an aggregate's totals apart from others; empty if it may share."""
     values = totals.values
     earlier_requests = len(values.requested_groups)
     trial_totals = EarlyTotals(values)
@@ -172,6 +181,7 @@ class _AggregateRewriter:
         return [*parts, self._of_events] if self._of_events else parts
 
     def print_formula(self) -> str:
+        """Return the SQL that computes the call from the summaries, and add the totals that it reads."""
         function = self._function
         if self._call["distinct"]:
             return self._print_of_distinct_values()
@@ -276,12 +286,12 @@ class _AggregateRewriter:
         return print_expression(values.rewrite_value(value))
 
     def _keeps_order_of_branches(self, choice: Tree) -> bool:
-        """A ``CASE`` may cast an enum to a text, which has another order."""
+        """Return whether a ``CASE`` gives a number or a time. It may cast an enum to a text, with another order."""
         sql_type = self._values.find_type(choice)
         return is_number(sql_type) or is_time(sql_type)
 
     def _print_pick(self) -> str:
-        """Each summary has the values of its best event, among which the same function picks the best."""
+        """Return the SQL of a pick. Each summary has the values of its best event, and the same function picks among these."""
         values = self._values
         sorted_values = [order["expression"] for order in self._orders]
         orders = self._orders

@@ -1,10 +1,13 @@
-"""The sum and the extremes of an expression over the events of one summary, which all have the same joined row.
+"""Computes the sum and the extremes of an expression over joined events, from totals that are taken before the join.
 
 sum(items * price - fee)        becomes     sum(items) * price - count(*) * fee
 max(cargo / capacity)           becomes     greatest(min(cargo) / capacity, max(cargo) / capacity)
 
-That only holds among events whose values are all null or all known. For doubles they must also have the same sign, which decides
-between the infinities and NaN after a division by zero. So these properties become groups of the summaries.
+A summary is one row with the totals of events that all join the same row. Above, ``items`` and ``cargo`` are values of the
+events, and the other columns belong to the joined row. An expression that reads both is mixed.
+
+These rewrites only hold among events whose values are all null or all known. For doubles they must also have the same sign, which
+decides between the infinities and NaN after a division by zero. So these properties become groups of the summaries.
 """
 
 import re
@@ -40,7 +43,11 @@ def is_strict(values: EventValues, expression: Tree) -> bool:
 
 
 class Arithmetic:
-    """Rewrites an expanded expression of numbers, for the events that meet a ``condition``."""
+    """Rewrites a numeric expression over the events of a summary that meet the SQL ``condition``, which may be empty.
+
+    The expression must be expanded: it reads the events' own columns, and none that a later node computes from them. The methods
+    return SQL over the summaries. They add the aggregates and groups that it needs to ``totals``, or raise `NotCompactError`.
+    """
 
     def __init__(self, totals: EarlyTotals, expression: Tree, condition: str) -> None:
         self._totals = totals
@@ -80,7 +87,7 @@ class Arithmetic:
         return f"{slope} {function} {print_expression(operands[1 - side])}"
 
     def _print_ends(self, expression: Tree) -> list[str]:
-        """Return an expression for the least and the greatest of its one value of the events, if it is monotonic."""
+        """Return the SQL of an expression at the least and the greatest of its one value of the events; [] unless monotonic."""
         values = self._values
         parts = find(expression, values.is_of_events)
         if len(parts) != 1 or not self._is_monotonic(expression):

@@ -1,6 +1,9 @@
 """Lets a comparison with the clock run over totals of events.
 
 t >= date_trunc('month', now())     becomes     the day of t >= date_trunc('month', now())
+
+If the clock's side moves in steps, such as whole days, all times within a step compare alike. So a compact plan can total the
+events of each such time bucket, and its `ClockFilter` node stores one row for each bucket instead of each event.
 """
 
 from dataclasses import replace
@@ -22,7 +25,10 @@ _ROUNDINGS = {
 
 
 def compare_buckets(values: EventValues, node: ClockFilter) -> ClockFilter:
-    """Return a node with the same output that compares a bucket of the events' time, if there is such a bucket."""
+    """Return a filter with the same output that compares a time bucket; the filter itself if no bucket fits.
+
+    ``values`` tracks which columns are computed from the events, and learns the definition of the bucket.
+    """
     [rows] = node.inputs
     time = node.accesses[0].position or ""
     sql_type = values.builder.types[time]

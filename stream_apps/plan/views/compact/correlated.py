@@ -1,8 +1,13 @@
-"""Gives a subquery that is run for each outer row summaries instead of events.
+"""Lets a correlated subquery, which is run for each outer row, read a few rows for each key instead of all events.
 
 LATERAL (SELECT * FROM readings r WHERE r.device = d.device ORDER BY t DESC LIMIT 1)      the latest row of each device
 (SELECT avg(power) FROM readings r WHERE r.device = d.device)                             a total for each device
 EXISTS (SELECT 1 FROM readings r WHERE r.device = d.device AND r.t > d.installed)         the latest row of each device
+
+This is part of the compact plan, which lets events expire. A subquery with an aggregate reads totals, and one with a limit reads
+only the first events of each key. `Correlated` has the subquery, its input node and its conditions. An `EventPath` has the nodes
+between the events and the subquery, and `EventValues` collects the values by which these nodes tell events apart.
+`NotCompactError` means that a path cannot be rewritten.
 """
 
 from contextlib import suppress
@@ -33,7 +38,7 @@ from fluvial.stream_apps.plan.views.syntax import (
 
 
 def compact_correlated(builder: Builder, plan: Correlated) -> Correlated:
-    """Return a subquery with the same rows."""
+    """Return an equivalent subquery that reads totals or first rows of its events; ``plan`` itself if none exists."""
     query = plan.query
     if not has_events(plan.node) or query["qualify"] or find(query, lambda part: is_window(part) or is_subquery(part)):
         return plan
@@ -45,7 +50,7 @@ def compact_correlated(builder: Builder, plan: Correlated) -> Correlated:
 
 
 def compact_existence(builder: Builder, plan: Correlated) -> Correlated:
-    """Return a subquery of ``EXISTS`` with the same result."""
+    """Return an equivalent subquery of ``EXISTS`` whose input keeps only one match for each key, where possible."""
     if find(plan.query, lambda part: is_window(part) or is_aggregate(part)):
         return plan
     return replace(plan, node=keep_one_match(builder, plan.node, plan.conditions))

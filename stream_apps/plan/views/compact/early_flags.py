@@ -1,6 +1,10 @@
 """Compares single events with the clock before they are joined, so that the join can get their totals.
 
 sales → join with shops → flag of the last hour      becomes     sales → flag of the last hour → join with shops
+
+A flag is a boolean column with the result of a comparison with the clock, which a `ClockFilter` node keeps up to date. If the
+compared bound moves continuously, the flag needs the time of each event, which a total no longer has. A path is the list of nodes
+between the events and the flag.
 """
 
 from dataclasses import replace
@@ -12,7 +16,7 @@ from fluvial.stream_apps.plan.views.syntax import parse_expression
 
 
 def move_flags_to_events(node: Node) -> Node:
-    """Return the same rows. Of the last flags, those that cannot compare totals come as early as possible."""
+    """Return the same rows, with the flags at the end of the plan moved to the events if they need single events."""
     if not isinstance(node, Map | ClockFilter):
         return node
     source = move_flags_to_events(node.inputs[0])
@@ -38,6 +42,7 @@ def _move_flag(node: ClockFilter) -> Node:
 
 
 def _pass_on(step: Node, column: str) -> Node:
+    """Return a node that also passes on a column of its input."""
     if isinstance(step, Recompute) and not isinstance(step, ClockFilter):
         step = replace(step, select={**step.select, column: column})
     return replace(step, columns=(*step.columns, column))

@@ -1,4 +1,9 @@
-"""The totals of the events that agree in their `EventValues`. Each partition passes on its own."""
+"""Builds the early totals of a compact plan: the node that aggregates events before a join or a comparison with the clock.
+
+Each of its rows, called a summary, stands for all events that later nodes treat alike. `EventValues` collects the values by which
+the events are grouped, and `EarlyTotals` collects the aggregates that later nodes need. Each partition passes on its own
+summaries, without merging them with those of others. `NotCompactError` means that summaries are impossible or useless.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -39,7 +44,7 @@ def print_all(*conditions: str) -> str:
 
 
 def needs_stored_input(builder: Builder, events: Node, calls: Sequence[Tree]) -> bool:
-    """Return whether some aggregates cannot take back a row, and the table does not have these rows to read them again."""
+    """Return whether a total must store its input: a call cannot subtract a row, and no table has the rows."""
     origin = skip_maps(events)
     is_from_table = can_be_read_again(events) and not isinstance(origin, DeltaJoin)
     if is_from_table or not calls:
@@ -51,7 +56,7 @@ def needs_stored_input(builder: Builder, events: Node, calls: Sequence[Tree]) ->
 
 
 def _mark_changing(rows: Node) -> Node:
-    """Return rows that no total reads again, so that a join before it can let its inputs expire."""
+    """Mark rows as changing, so that no total relies on reading them again, and a join before it can drop expired input."""
     inputs = (_mark_changing(rows.inputs[0]),) if isinstance(rows, Map) and can_be_read_again(rows) else rows.inputs
     return replace(rows, inputs=inputs, traits=replace(rows.traits, is_changing=True))
 
@@ -82,11 +87,11 @@ class EarlyTotals:
         self._columns = {"count(*)": values.event_count}
 
     def count(self, condition: str) -> str:
-        """Add the number of events."""
+        """Add the number of events that meet a condition."""
         return self.add(f"count(*){print_filter(condition)}", f"CASE WHEN {condition or 'true'} THEN 1 ELSE 0 END")
 
     def aggregate(self, function: str, value: str, condition: str) -> str:
-        """Add an aggregate which, for a single event, is its value."""
+        """Add an aggregate such as ``sum`` or ``max``, whose result for a single event is that event's ``value``."""
         return self.add(f"{function}({value}){print_filter(condition)}", only_if(condition, value))
 
     def add(self, call: str, of_one_event: str) -> str:
@@ -101,7 +106,7 @@ class EarlyTotals:
         return columns_in(formula).intersection(self._columns.values())
 
     def build(self) -> Node:
-        """Return the summaries."""
+        """Return the node that computes the summaries. Raises `NotCompactError`."""
         values = self.values
         builder = values.builder
         rows = values.events
@@ -124,6 +129,7 @@ class EarlyTotals:
         return Map(inputs=(totals,), columns=(*key, *computed), traits=totals.traits, computed=computed)
 
     def _divide(self, call: Tree) -> Tree:
+        """Split the sum of a number with more than 18 digits into sums that cannot overflow. Other calls stay as they are."""
         if is_plain_sum(call) and is_wide(sql_type := self.values.find_type(arguments_of(call)[0])):
             return parse_expression(print_wide_sum(self.values.builder, call, sql_type))
         return call

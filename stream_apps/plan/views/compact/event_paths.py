@@ -1,6 +1,10 @@
-"""The nodes between events and the step that summarizes them. They can run over summaries of the events instead.
+"""Finds the nodes between the events and the node that aggregates them, and plans these again over summaries of the events.
 
 readings → join with devices → filter → join with buildings → total
+
+Such a chain of nodes is a path, and each of its nodes is a step. A summary is one row with the totals of all events that the
+steps treat alike. Following a path tells an `EventValues` which values of the events the steps read, and these become the groups
+of the summaries. `NotCompactError` means that a step needs single events.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -42,7 +46,7 @@ Replan = Callable[[Node], Node]
 
 @dataclass(frozen=True, slots=True)
 class EventPath:
-    """``steps`` has the nodes after ``events``, each with the number of the input through which these reach it."""
+    """The node with the ``events``, and the later nodes as ``steps``, each with the index of the input that has the events."""
 
     events: Node
     steps: tuple[tuple[Node, int], ...] = ()
@@ -52,7 +56,7 @@ class EventPath:
         return [_follow_step(values, node, side) for node, side in self.steps if not isinstance(node, Exchange)]
 
     def replace_events(self, rows: Node) -> Node:
-        """Return the last step, over a changing selection of the events."""
+        """Return the last node of the path, with ``rows`` in the place of the events. They are a subset that can change."""
         for node, side in self.steps:
             inputs = (*node.inputs[:side], rows, *node.inputs[side + 1 :])
             rows = replace(node, inputs=inputs, traits=replace(node.traits, is_changing=True))
@@ -92,7 +96,7 @@ def list_conditions(join: Join) -> list[Tree]:
 
 
 def add_columns(rows: Node, computed: Mapping[str, str]) -> Node:
-    """Return rows with further columns, whose names exist already."""
+    """Return a node that also has the ``computed`` columns. These must have been created by the builder already."""
     new = {column: text for column, text in computed.items() if column not in rows.columns}
     return Map(inputs=(rows,), columns=(*rows.columns, *new), traits=rows.traits, computed=new) if new else rows
 
@@ -126,7 +130,7 @@ def _follow_step(values: EventValues, node: Node, side: int) -> Replan:
 
 
 def _hop_over_panes(values: EventValues, hop: Map) -> Map:
-    """Return the same windows from the start of each event's pane, if all its times have the same windows."""
+    """Return a ``hop`` that reads the start of each event's pane: a time bucket whose events share all windows."""
     _, time, size, step = arguments_of(parse_expression(hop.source))
     size_us = measure_interval(size) or 0
     step_us = measure_interval(step) or 0

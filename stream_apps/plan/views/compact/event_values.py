@@ -1,6 +1,10 @@
 """Finds the values of events that later nodes need one by one. Events that agree in all of them can be summarized.
 
 readings JOIN devices USING (device) WHERE state = expected GROUP BY building, t::DATE       device, state and t::DATE
+
+This is part of the compact plan. The values become the groups of a total before the join, each row of which is called a summary.
+An expression is expanded once the columns that later nodes compute from the events are replaced by their definitions. It is mixed
+if it reads both the events and joined rows. Expressions are DuckDB's syntax trees.
 """
 
 import re
@@ -122,7 +126,7 @@ class EventValues:
         return self._defer_failures(rewrite(expanded, self._compare_days))
 
     def rewrite_key(self, expression: Tree) -> Tree:
-        """Like `rewrite_value`, for what a query groups by, joins by or counts. That can have any type."""
+        """Rewrite a value that a query groups by, joins by or counts. Unlike in `rewrite_value`, its groups may have any type."""
         if function_of(expression) == "row":
             return rewrite_children(expression, self.rewrite_key)
         self._add_keys(expression)
@@ -135,13 +139,13 @@ class EventValues:
             self.rewrite_key(parse_expression(f"CAST({times[0]} AS DATE)"))
 
     def rewrite_condition(self, condition: Tree) -> Tree:
-        """Like `rewrite_value`, for a condition that matches the events with other rows."""
+        """Rewrite a condition that matches events with other rows. The two sides of an equality count as keys."""
         if condition["type"] in ("COMPARE_EQUAL", "COMPARE_NOT_DISTINCT_FROM") and self.is_mixed(condition):
             return rewrite_children(condition, self.rewrite_key)
         return self.rewrite_value(condition)
 
     def rewrite_value(self, expression: Tree) -> Tree:
-        """Return an expanded expression as one of the summaries. Its parts that read only events become groups."""
+        """Rewrite an expanded expression so that it reads the summaries. Its parts that read only events become groups."""
         has_inner_names = find(expression, lambda part: part["class"] == "LAMBDA" or is_subquery(part))
         if has_inner_names and self.is_mixed(expression):
             raise NotCompactError
@@ -149,7 +153,10 @@ class EventValues:
         return rewritten
 
     def allow_missing(self, column: str, of_one_event: str) -> str:
-        """Return a column of the summaries. Where the events are missing, it is an expression's value for their nulls."""
+        """Return SQL for a column of the summaries that is also right where an outer join has found no events.
+
+        There it has the value that the SQL ``of_one_event`` has for a row of nulls.
+        """
         if not self.can_be_missing or self._is_null_for_nulls(of_one_event):
             return column
         return f"CASE WHEN {self.event_count} IS NULL THEN {self._insert_nulls(of_one_event)} ELSE {column} END"
@@ -209,7 +216,10 @@ class EventValues:
         return rewrite_children(call, truncate)
 
     def _defer_failures(self, expression: Tree) -> Tree:
-        """In ``CASE WHEN is_numeric THEN text::INT END``, a joined row decides whether the failure of an event counts."""
+        """Let a part that reads only events fail after the join, and only if its branch is taken.
+
+        In ``CASE WHEN is_numeric THEN text::INT END``, a joined row decides whether the failure of an event counts.
+        """
 
         def defer(part: Tree) -> Tree | None:
             if not self.is_of_events(part):

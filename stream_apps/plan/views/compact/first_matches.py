@@ -2,6 +2,10 @@
 
 devices d ANTI JOIN readings r ON r.device = d.device AND r.t > d.installed       the latest reading of each device
 devices LEFT JOIN readings r USING (device) WHERE r.device IS NULL                any reading of each device
+
+A top N before the join selects these events, so the join does not store all of them. An `EventPath` has the nodes between the
+events and the join. `EventValues` collects the values by which these nodes tell events apart, which become the groups of the top
+N. `NotCompactError` means that a path cannot be rewritten.
 """
 
 from collections.abc import Sequence
@@ -29,7 +33,7 @@ from fluvial.stream_apps.plan.views.windows import BY_ID
 
 
 def limit_filtering_join(builder: Builder, node: Node) -> Node:
-    """Replace the events in a join of an unpruned plan, if the result only has rows with or rows without a match."""
+    """Reduce the second input of a join that only tests for a match. The rule runs before columns are pruned."""
     if isinstance(node, Join) and node.join_type in ("SEMI", "ANTI"):
         return _limit_second_input(builder, node)
     if isinstance(node, Map) and isinstance(join := node.inputs[0], Join) and drops_matches(node, join):
@@ -57,7 +61,7 @@ def _limit_second_input(builder: Builder, join: Join) -> Join:
 
 
 def keep_one_match(builder: Builder, rows: Node, conditions: Sequence[Tree]) -> Node:
-    """Return some of the rows, which include a match for each other row that has any."""
+    """Return a subset of ``rows`` that still has a match for each outer row which has any under ``conditions``."""
     for path in (*list_paths(rows), EventPath(rows)):
         if can_be_read_again(path.events):
             choices = (*conditions, None)
@@ -77,7 +81,10 @@ def keep_one_match(builder: Builder, rows: Node, conditions: Sequence[Tree]) -> 
 def keep_first_matches(
     values: EventValues, path: EventPath, conditions: Sequence[Tree], orders: Sequence[Tree], limit: int
 ) -> Node:
-    """Return the end of a path that ``values`` has followed, with only the first rows that can meet some conditions."""
+    """Return the last node of a path, over only the first ``limit`` events of each group in the order ``orders``.
+
+    ``conditions`` match the events with the outer row. The caller must have called ``path.follow(values)``.
+    """
     for condition in map(values.expand, conditions):
         # Such a condition only cuts off the end of the order.
         admitting = _find_admitting_order(values, condition)

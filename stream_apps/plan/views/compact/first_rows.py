@@ -2,6 +2,10 @@
 
 readings → join with devices → latest by building       becomes     readings → latest by device → join → latest by building
 readings → ORDER BY power LIMIT 10                      becomes     readings → first 10 → ORDER BY power LIMIT 10
+
+This is a rule of the compact plan. An `EventPath` has the nodes between the events and the top N. `EventValues` collects the
+values by which these nodes tell events apart, and the added top N keeps the first events for each combination of them.
+`NotCompactError` means that a path cannot be rewritten.
 """
 
 from collections.abc import Sequence
@@ -21,7 +25,7 @@ from fluvial.stream_apps.plan.views.windows import limit_ranking, plan_windows
 
 
 def keep_first_events(builder: Builder, node: Node) -> Node:
-    """Replace the events before a top N of an unpruned plan."""
+    """Return a top N with an earlier top N of its events; other nodes as they are. This runs before pruning."""
     if not isinstance(node, Recompute) or not node.top_rows:
         return node
     [source] = node.inputs
@@ -47,7 +51,10 @@ def _limit_path(builder: Builder, top: Recompute, path: EventPath) -> Node:
 
 
 def plan_first_events(values: EventValues, orders: Sequence[Tree], function: str, limit: int) -> Node:
-    """Return the events of each group and partition up to a ``rank`` or ``row_number``, in an order of the joined rows."""
+    """Return the first ``limit`` events of each group in each partition. ``function`` is "rank" or "row_number".
+
+    ``orders`` may also read joined rows. Those parts are equal within a group, and are left out.
+    """
     builder = values.builder
     own_orders = []
     for order in orders:

@@ -1,4 +1,8 @@
-"""Finds the regular plans that the compact rules may improve. Most views need not be planned a second time."""
+"""Tells whether a compact plan could improve on a view's regular plan, so that most views need not be planned twice.
+
+A compact plan summarizes events early, where the regular plan stores a row for each event. `stores_avoidable_events` is the cheap
+test before planning it. `have_same_stores` tells afterwards whether it made a difference.
+"""
 
 from fluvial.stream_apps.plan.views.compact.event_paths import has_events
 from fluvial.stream_apps.plan.views.compact.event_values import is_bucket
@@ -33,12 +37,14 @@ def stores_avoidable_events(view: PlannedView) -> bool:
 
 
 def _may_compare_totals(node: Recompute) -> bool:
+    """Return whether a node compares with the clock in whole time buckets, so that it could read totals."""
     if not isinstance(node, ClockFilter):
         return False
     return moves_in_steps(node) or is_bucket(node.inputs[0], node.accesses[0].position or "")
 
 
 def _may_ignore_matches(node: Recompute) -> bool:
+    """Return whether a node is a join that may only ask whether a matching event exists."""
     return isinstance(node, Join) and node.join_type in ("LEFT", "SEMI", "ANTI") and has_events(node.inputs[1])
 
 

@@ -4,6 +4,9 @@
 
 Otherwise a new column of the table would change the first stateful node of the view, which could then not continue its frozen
 state.
+
+An item is an expression in the subquery's select list. Pruning, which removes unused columns from nodes, does not look inside the
+SQL of a subquery.
 """
 
 from collections.abc import Set
@@ -27,7 +30,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes, rewrite_nodes
 
 
 def drop_unused_items(root: Node, outputs: Set[str]) -> Node:
-    """Return an unpruned plan with the same ``outputs``."""
+    """Return a plan whose lateral subqueries select only what ``outputs`` need. It is otherwise not pruned."""
     used_columns = {column for node in list_nodes(prune_columns(root, outputs)) for column in node.columns}
     return rewrite_nodes(root, partial(_drop_items, used_columns))
 
@@ -54,6 +57,7 @@ def _drop_items(used_columns: Set[str], node: Node) -> Node:
 
 
 def _selects_plain_rows(query: Tree) -> bool:
+    """Return whether items can be removed from a query without changing its rows or their order."""
     is_grouped = query["group_sets"] or query["aggregate_handling"] == "FORCE_AGGREGATES"
     is_distinct = any(modifier["type"] == "DISTINCT_MODIFIER" for modifier in query["modifiers"])
     changes_rows = find(query["select_list"], lambda part: is_aggregate(part) or is_unnesting(part))

@@ -3,6 +3,9 @@
 sum(x)      becomes     sum(x // 10¹⁸) · 10¹⁸ + sum(x % 10¹⁸)
 
 If the whole is too large for its type, that fails in this last expression, as it does in DuckDB.
+
+Such numbers, and unsigned integers, are called wide. A sum that can fail must store its input, to find the failing rows, which
+would keep events from expiring. So compact plans use this rewrite. `print_wide_sum` returns its SQL.
 """
 
 import re

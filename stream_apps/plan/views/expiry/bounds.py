@@ -2,6 +2,11 @@
 
 With ``t >= 10:20``, ``date_trunc('hour', t)`` is at least 10:00, and no earlier ``t`` reaches 11:00. DuckDB evaluates the
 expression itself, so months and time zones need no rules. Local times step back in autumn, so a day around the bound is sampled.
+
+A bound is a time in epoch microseconds, and `Bounds` has one for some columns of a node. Two functions move a bound through an
+expression, and are passed as ``move``. `find_least_value` gives the 10:00 above: the earliest result that future rows can have.
+`find_next_value` gives the 11:00: the first result to which no expired row has contributed. The analysis of expiry uses both to
+carry a table's horizon from node to node.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -45,7 +50,7 @@ _GROWING_DISTANCES = 90
 
 @lru_cache(4096)
 def find_least_value(expression: str, column: str, sql_type: str, bound: int) -> int | None:
-    """Return the least value for the times from a bound on."""
+    """Return the least value that a SQL expression has for the times in ``column`` from ``bound`` on."""
     time = f"greatest({bound}, {bound - bound % _MINUTE_US} + sample * {_MINUTE_US})"
     least: int | None = fetch_value(f"min(value) FROM {_sample(expression, column, sql_type, time, _SAMPLED_MINUTES)}")
     return least
@@ -183,7 +188,7 @@ def _print_outer_window(hop: str, move: MoveBound) -> dict[str, str]:
 
 
 def fold_bounds(node: Fold, bounds: Bounds, types: Mapping[str, str], move: MoveBound) -> Bounds:
-    """Return the bound of a fold's bucket, from that of the event time."""
+    """Return the bound of the time bucket by which a `Fold` totals events, from the bound of the event time."""
     for time in bounds:
         bound = move_bound(f"time_bucket(to_microseconds({node.width_us}), {time})", bounds, types, move)
         if bound is not None:

@@ -1,4 +1,9 @@
-"""Decides whether a view can run while its events expire, and which values of ``on_expiry`` a refusal offers."""
+"""Decides whether a view can run while its events expire, and which values of ``on_expiry`` a refusal offers.
+
+A plan suits a retention if none of its nodes needs expired events. The first node that does is called the need. If no plan suits,
+the view is refused, and the error offers ways out. With ``on_expiry = 'freeze'``, an expired event keeps the matches that it had
+in a join. With ``'keep'``, the view stores its events for ever.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from textwrap import shorten
@@ -63,6 +68,7 @@ def _find_suitable_plan(plans: ViewPlans) -> PlannedView | None:
 
 
 def _find_first_need(view: PlannedView) -> tuple[PlannedView, Recompute]:
+    """Return a node that needs expired events, with the view that has it: this view, or one that it scans."""
     return next((part, node) for part in reversed(view.parts) if (node := find_need(part)))
 
 
@@ -145,6 +151,7 @@ def _describe_need(view: PlannedView, node: Recompute) -> str:
 
 
 def _explain_unfrozen(view: PlannedView, node: Recompute) -> str:
+    """Return the end of a sentence that says why ``'freeze'`` does not help a node."""
     if node.kind not in ("join", "subquery"):
         return "because it only concerns joins"
     derived = Lifetimes(view).derived

@@ -1,4 +1,10 @@
-"""Which rows of a view follow from the events that its tables still have, and from its frozen states."""
+"""Which rows of a view follow from the events that its tables still have, and from its frozen states.
+
+A row is complete if computing the view again would give it its right values, although events have expired. A bound is a time in
+epoch microseconds for one column, and a row meets it if its value is no earlier. `Completeness` carries the horizons of the
+tables through the plan as such bounds. Rebuilds use the result to decide which old rows must be kept instead of computed. A
+`TimeLink` ties the time of a node's output to the times of its inputs, and a frontier has the bounds of a node's future changes.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -33,9 +39,14 @@ FrozenTimes = Mapping[str, int | None]
 
 
 class Completeness:
-    """``bounds`` has None for a node whose rows are all complete. Otherwise those are that meet one of its bounds.
+    """Computes which rows of each node of a view are complete.
 
-    ``given`` has the bounds of the nodes that get their rows in another way, like a scan that begins with a view's table.
+    ``horizons`` has the horizon of each table in epoch ms, and ``frozen`` the frozen states that are available. ``given`` has the
+    bounds of the nodes that get their rows in another way, like a scan that begins with the saved rows of a view.
+
+    Attributes:
+        bounds: by node, None if all its rows are complete. Otherwise a row is complete if it meets one of the bounds, so an empty
+            mapping means that no row is known to be.
     """
 
     def __init__(
@@ -85,7 +96,7 @@ class Completeness:
         return name_old_rows(self._view, bounds)
 
     def lacks_open_rows(self) -> bool:
-        """Return whether punctual events still change incomplete rows, as in windows that are longer than the retention."""
+        """Return whether events that arrive on time still change incomplete rows, as in windows longer than the retention."""
         if (incomplete := self.find_incomplete_rows()) is None:
             return not self.is_whole
         view = self._view
@@ -157,7 +168,7 @@ def _follow_link(node: Recompute, link: TimeLink, incomplete: Mapping[int, Bound
 
 
 def name_old_rows(view: PlannedView, bounds: Bounds) -> FrozenRows | None:
-    """Return the rows of a view before a bound of its last node. The time of its table is preferred."""
+    """Describe the rows before a bound of a view's last node, by a column's name and a time. It prefers the view's time."""
     outputs = zip(view.columns, view.outputs, strict=True)
     # Cassandra's cells have milliseconds.
     choices = [FrozenRows(column.name, -(-bounds[output] // 1000)) for column, output in outputs if output in bounds]

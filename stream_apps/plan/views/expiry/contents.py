@@ -1,11 +1,15 @@
 """Says what the frozen state of a first stateful node holds, in terms of its table.
 
-So an edited view can take from it what it needs.
+`fluvial apply` compares the stored description with that of an edited view's node, to take from the old state what fits.
 
     SELECT meter, avg(power) … WHERE ok        totals of the events with field('ok'), by field('meter'):
                                                count(1), count(field('power')), sum(field('power'))
 
 A meaning is the text of an expression in which columns are replaced by the table's fields. Checkpoints store these texts.
+
+A partial result is a stored aggregate, such as the sum or the count of a mean. An own filter is an always-true condition that
+keeps the partial results of one aggregate apart from equal ones of others. ``old_names`` maps the present name of a renamed
+column of the table to its previous name.
 """
 
 import json
@@ -68,7 +72,7 @@ class Value(NamedTuple):
     merge: str = ""
 
     def needs_group(self, meaning: str) -> bool:
-        """Return whether a group is an own group of its aggregate; see `own_counts`."""
+        """Return whether the aggregate of this column needs the group with a meaning, as a distinct count needs its argument."""
         return print_own_group(meaning) in self.unit
 
 
@@ -80,9 +84,9 @@ class FrozenContents:
         has_events: whether it has single events. Otherwise it has the partial results of each group, or its last running totals.
         selection: which events it has. For an aggregate, that only depends on filters.
         groups: the meanings of an aggregate's groups.
-        values: its columns, after those of the sort key.
-        field_types: those of the table's columns that it reads.
-        required_fields: those of them that are never null.
+        values: its stored columns, apart from those that order the store.
+        field_types: the SQL type of each column of the table that it reads.
+        required_fields: the names of these columns that are never null.
     """
 
     has_events: bool
@@ -116,11 +120,12 @@ class _Branch(NamedTuple):
     meanings: Mapping[str, str]
 
     def explain(self, text: str) -> str:
+        """Return a piece of SQL with the meanings in the place of its columns."""
         return _COLUMN.sub(lambda column: self.meanings.get(column[0], column[0]), text)
 
 
 def describe_contents(stateful: FirstStatefulNode, old_names: Mapping[str, str] = {}) -> FrozenContents | None:
-    """Return None for a node whose state only an equal node can use. The table's columns may have had other names."""
+    """Return what the frozen state of a node holds; None if only an equal node can use that state."""
     return _describe_contents(stateful, tuple(old_names.items()))
 
 
@@ -244,7 +249,7 @@ def _print_bucket(width_us: int, time: str) -> str:
 
 
 def _describe_running_value(part: PlannedView, node: RunningWindow, column: str, branch: _Branch) -> Value:
-    """The sum and the count of a mean are a unit."""
+    """Describe a stored column of a running window. The sum and the count of a mean get the same unit."""
     carried = {result: list_carried_columns(node, result) for result in node.calls}
     means = [node.calls[result] for result, columns in carried.items() if column in columns and len(columns) > 1]
     # Only the columns from which the next row continues must be right in the stored rows. So no other may stand for them.
@@ -270,7 +275,7 @@ def _describe_total(part: PlannedView, node: Total, column: str, branches: Seque
 
 
 def _describe_partial(node: Total, partial: Partial, branch: _Branch) -> tuple[str, str]:
-    """Return its meaning and its unit."""
+    """Return the meaning and the unit of a partial result. The unit consists of its own filters."""
     function = "centre" if partial.function in VARIANCES else partial.function
     argument = partial.argument
     conditions = [partial.condition] if partial.condition else []

@@ -1,14 +1,19 @@
-"""Which stored rows of a node can go."""
+"""Cutoffs, which say which stored rows of a node may be dropped after events have expired.
+
+`frontiers` derives them from the plan and the tables' horizons, and workers apply them. Times are in epoch microseconds.
+"""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class Cutoff:
-    """The rows of a store that can go: those whose ``column`` is before ``time``.
+    """Says that the rows of a store may be dropped if their ``column`` is before ``time``.
 
-    ``kept_rows`` moves that time back in each scope: by each of these numbers of rows in turn, with their ties.
-    ``kept_gap`` moves it back to the start of the session with that gap which reaches it.
+    Attributes:
+        kept_rows: numbers of earlier rows that stay in each scope, because window functions read them as neighbours. The time
+            moves back by each of these numbers in turn, and rows with equal times stay together.
+        kept_gap: if not 0, the gap of sessions. The time moves back to the start of the session that reaches it.
     """
 
     column: str
@@ -19,9 +24,12 @@ class Cutoff:
 
 @dataclass(frozen=True, slots=True)
 class NodeCutoffs:
-    """The cutoffs for the inputs and the output of a node, as far as it stores these. None: all rows stay.
+    """The cutoffs for the stores of one node. None means that all rows of a store stay.
 
-    ``frozen`` has all cutoffs of a join whose expired events keep their matches. Each applies to every store with its column.
+    Attributes:
+        inputs: one for each input, which applies if the node stores that input.
+        output: applies if the node stores its output.
+        frozen: all cutoffs of a join whose expired events keep their matches. Each applies to every store with its column.
     """
 
     inputs: tuple[Cutoff | None, ...]

@@ -6,6 +6,9 @@ The query reads no time, but the join and the total both store that of each read
 such a join: a total of a day could not tell its expired events from the others.
 
 This does not depend on the retentions of the tables, because adding or removing one must not change a plan.
+
+With this option, a join is frozen: it forgets an expired event, and the rows that the event has produced stay as they are. The
+same columns let totals and top Ns over a changing table with a retention summarize its expired rows.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,13 +30,13 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes, reads_expiring_
 
 
 def mark_join[Matching: Recompute](builder: Builder, node: Matching) -> Matching:
-    """Return a join or subquery with the times of its events, if its view has the option."""
+    """Return a join or subquery with its ``event_times`` set, if its view has ``on_expiry = 'freeze'``."""
     if builder.on_expiry != "freeze":
         return node
     times = [list_event_times(source, builder.types) for source in node.inputs]
     marked = [time for side in list_freezable_sides(node) for time in times[side]]
     if not marked and isinstance(node, Join) and not node.is_filter:
-        # These cannot be frozen. With the mark, the view is refused instead of ignoring its option.
+        # This join cannot be frozen. With event times, the view is refused instead of ignoring its option.
         marked = [*times[0], *times[1]]
     if not marked:
         return node
@@ -49,9 +52,9 @@ def list_freezable_sides(node: Recompute) -> tuple[int, ...]:
 
 
 def list_frozen_times(rows: Node, types: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the `list_event_times` of rows that follow from a frozen join, also one of a scanned view.
+    """Return the columns with event times, if the rows come from a frozen join, also one in a scanned view.
 
-    Those of a changing table with a retention are alike: they can be removed until they expire, and never afterwards.
+    The rows of a changing table with a retention count too: they can be removed until they expire, and never afterwards.
     """
     nodes = list_nodes(rows)
     has_frozen_view = any(isinstance(node, ViewScan) and node.view.has_frozen_joins for node in nodes)
@@ -60,7 +63,7 @@ def list_frozen_times(rows: Node, types: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def list_expiring_times(rows: Node, types: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the `list_event_times` of rows that follow from a changing table with a retention."""
+    """Return the columns with event times, if the rows come from a changing table with a retention."""
     return list_event_times(rows, types) if reads_expiring_rows(rows) else ()
 
 

@@ -1,7 +1,11 @@
 """*First stateful nodes* are the stateful nodes that read nothing but the events of their own partition, through maps.
+
 Totals may also read a union of them, such as both sides of each transfer.
 
 Each has a *frozen state*: the one that it would have after only the expired events. With the table, that gives its present state.
+
+Erasures and rebuilds use the frozen state to compute a view again without its expired events. This module finds these nodes in a
+plan, names their states by digests, and says what a resize or an erasure can do with such a state.
 """
 
 from collections.abc import Collection, Mapping
@@ -30,7 +34,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes
 
 @dataclass(frozen=True)
 class FirstStatefulNode:
-    """A node of the view ``part``. Of a union, ``scan`` is the first."""
+    """A first stateful ``node`` in the plan ``part``, with the ``scan`` that it reads; for a union, the first scan."""
 
     part: PlannedView
     scan: Scan
@@ -62,7 +66,7 @@ class FirstStatefulNode:
 
     @property
     def can_move(self) -> bool:
-        """Whether its frozen rows say in which partition they belong. A running total keeps only its last output."""
+        """Whether a resize can move its frozen rows, because they have their record key. A running total may not store that."""
         if self.key_column is not None and self.key_column not in self.scan.fields:
             return False
         return not isinstance(self.node, RunningWindow) or self.key_column in self.node.select
@@ -70,7 +74,8 @@ class FirstStatefulNode:
     def list_erasable_columns(self, field: str, expiring_tables: Collection[str]) -> list[str]:
         """Return the columns with a field of the table, if the frozen rows of one value can go without changing others.
 
-        ``expiring_tables`` are those of the mark. A mark without any does not reach the copies in a union.
+        ``expiring_tables`` are the tables that the erasure's mark names. Without any, copies of the field in a union are not
+        found.
         """
         has_single_events = isinstance(self.node, Leaders | KeptEvents)
         erasable = self.node.inputs[0].columns if has_single_events else self.node.accesses[0].scope
@@ -86,7 +91,7 @@ def list_first_stateful_nodes(part: PlannedView) -> list[FirstStatefulNode]:
         if isinstance(node, Recompute) and len(node.inputs) == 1 and not isinstance(node, ClockFilter)
         if isinstance(node, Accumulate) or isinstance(skip_maps(node.inputs[0]), Scan)
         if (scan := _find_scan(node.inputs[0])) is not None and scan.can_expire
-        # It stores its input, so an erasure reaches its expired rows as orphans. A copy could not correct its shortlists.
+        # It stores its input, where an erasure finds its expired rows. A frozen copy could not correct its first rows.
         if not (scan.expires_by and isinstance(node, TopN))
     ]
 

@@ -4,7 +4,10 @@
     total by (device, hour)     hour ≥ 10:00, so the totals of earlier hours go
     join with devices           none: a changed device moves all its hours, so the join keeps them
 
-This follows from the plan and the horizons alone. A changed declaration must not change what a successor repeats.
+A bound is a time in epoch microseconds that a column does not fall below. A `Cutoff` says which rows of one store may be dropped.
+A `TimeLink` ties the time of a node's output to the times of its inputs. Frontiers follow from the plan and the horizons alone,
+and not from the declared retention: a worker that repeats the log after a crash must drop the same rows, even if the declaration
+has changed.
 """
 
 from collections.abc import Mapping, Sequence
@@ -46,7 +49,14 @@ from fluvial.stream_apps.plan.views.traversal import reads_expiring_rows
 
 
 class Frontiers:
-    """The frontiers of all nodes of a view, at the end of an epoch. ``horizons`` is by table, and lacks tables without one."""
+    """Computes the frontiers and cutoffs of all nodes of a view at the end of an epoch, whose time is ``clock_ms``.
+
+    ``horizons`` has the horizon of each table that has one, in epoch ms.
+
+    Attributes:
+        bounds: the frontier of each node. It is empty if a row of any age can still change.
+        cutoffs: for each node that may drop stored rows, which ones.
+    """
 
     def __init__(self, view: PlannedView, horizons: Mapping[str, int], clock_ms: int) -> None:
         self._horizons = horizons
@@ -62,6 +72,7 @@ class Frontiers:
                     self.cutoffs.pop(source, None)
 
     def _freeze(self, node: Recompute, types: Mapping[str, str]) -> None:
+        """Set the cutoffs of a node that freezes or summarizes the rows of expired events."""
         inputs = [self.bounds[source] for source in node.inputs]
         exact = self.cutoffs.get(node)
         if freezes_matches(node) and (cutoffs := freeze_join(node, inputs, exact, types)):
@@ -71,6 +82,7 @@ class Frontiers:
             self.cutoffs[node] = cutoffs
 
     def _follow(self, part: PlannedView, node: Node) -> Bounds:
+        """Return the frontier of a node from those of its inputs, and record its cutoffs."""
         inputs = [self.bounds[source] for source in node.inputs]
         if isinstance(node, Scan):
             return bound_event_time(part, node, self._horizons)
@@ -133,6 +145,7 @@ class Frontiers:
         return {**find_source_bounds(node.inputs[0], {column: time}, types), column: time}
 
     def _follow_link(self, node: Recompute, link: TimeLink, inputs: Sequence[Bounds]) -> Bounds:
+        """Return the part of a node's frontier that one link gives. The first usable link also decides the cutoffs."""
         times = []
         for side, column, bounds in zip(link.sides, link.columns, inputs, strict=True):
             has_distance = side.before.distance or side.after.distance

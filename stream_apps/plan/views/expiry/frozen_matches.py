@@ -1,4 +1,4 @@
-"""What the horizons mean for the nodes that have `Recompute.event_times`.
+"""Computes which stored rows a join, a total or a top N drops under ``on_expiry = 'freeze'``.
 
 A join drops the rows of expired events from its stores without passing anything on. So their matches stay as they are:
 
@@ -8,6 +8,9 @@ A join drops the rows of expired events from its stores without passing anything
 
 Its output then only changes within the frontier of its events, so later nodes can drop their rows too. All tasks of a view apply
 a horizon at the end of the same epoch if one sends rows to another, and that epoch follows from the log.
+
+A frontier has the earliest times that the future changes of a node can have, by column; here it is passed as `Bounds`. A `Cutoff`
+says that the stored rows before a time may be dropped. ``exact`` has the cutoffs that a node would have without freezing.
 """
 
 from collections.abc import Mapping, Sequence
@@ -57,7 +60,10 @@ def freeze_total(node: Recompute, bounds: Bounds, exact: NodeCutoffs | None) -> 
 
 
 def limit_to_unfrozen(complete: Bounds | None, cutoffs: NodeCutoffs) -> Bounds:
-    """Return which rows of a frozen join can be computed again. ``complete`` is that of `Completeness` for an exact join."""
+    """Return the bounds from which on the rows of a frozen join can be computed again.
+
+    ``complete`` has the bounds from which on the join could be computed again without freezing; None stands for all rows.
+    """
     frozen = {cutoff.column: cutoff.time for cutoff in cutoffs.frozen}
     if complete is not None:
         return {column: max(time, frozen[column]) for column, time in complete.items() if column in frozen}

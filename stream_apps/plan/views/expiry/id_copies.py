@@ -1,4 +1,8 @@
-"""Follows the field by which an id is erased through the nodes that copy it."""
+"""Finds the columns of each node that are copies of the field by which an id, such as that of a person, is erased.
+
+An erasure uses these columns to find the id's rows in the stores of nodes, after the events themselves have expired. A value is
+copied by a map, by the scan of a view, and by the equal keys of a join.
+"""
 
 from collections.abc import Callable, Collection, Mapping, Sequence, Set
 
@@ -18,12 +22,15 @@ IdColumns = Mapping[Node, Set[str]]
 
 
 def trace_id_columns(view: PlannedView, field: str, tables: Collection[str]) -> IdColumns:
-    """Return the columns that have nothing but a field of some tables. An equal value of another field is not the id."""
+    """Return, by node, the columns whose values all come from ``field`` in one of ``tables``.
+
+    A column that a union also fills from another field is left out, because an equal value there is not the id.
+    """
     return _trace(view, field, tables, set.intersection)
 
 
 def trace_possible_id_columns(view: PlannedView, field: str, tables: Collection[str]) -> IdColumns:
-    """Also return those in which a union has mixed the field with other values."""
+    """Return, by node, the columns in which some values come from ``field``, also if a union has added others."""
     return _trace(view, field, tables, set.union)
 
 

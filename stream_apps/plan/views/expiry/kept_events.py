@@ -20,7 +20,7 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 def keep_events(scan: Scan, table: SqlTable) -> Node:
-    """Return the rows of a scan with those that have expired; the scan itself if its table can have no retention."""
+    """Return a node that stores all events of a scan, even expired ones; the scan itself if its rows cannot expire."""
     if not scan.can_expire or table.time is None:
         return scan
     return KeptEvents(

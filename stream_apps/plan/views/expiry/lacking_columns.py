@@ -1,4 +1,8 @@
-"""Follows the columns that lack expired events through the nodes of a view, while the others have these events."""
+"""Follows the columns that lack expired events through the nodes of a view, while the others have these events.
+
+If an edit adds an aggregate after events have expired, the new column cannot include them, while the older columns continue from
+a frozen state. `fluvial apply` uses this module to tell which columns of the view are affected.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
@@ -20,7 +24,7 @@ _AGGREGATING_KINDS = ("aggregate", "merge", "merge panes", "total")
 
 
 class Lack(NamedTuple):
-    """A column lacks the events before a time. Unless that is new, it has lacked them before the change too."""
+    """Says that a column lacks the events before ``before_ms``. ``is_new`` is false if it lacked them before the edit too."""
 
     before_ms: int
     is_new: bool
@@ -46,11 +50,13 @@ def merge_lacks(sources: Iterable[Lacks]) -> Lacks:
 
 
 class LackingColumns:
-    """``origins`` has what some nodes lack. Each of these columns is in the input or in the output of its node.
+    """Computes which result columns of the plan ``part`` lack events.
+
+    ``origins`` has the nodes at which a lack begins. Each of their lacking columns is in the input or in the output of that node.
 
     Attributes:
         groups: the lacking columns by which an aggregate groups rows.
-        keys: those that decide in any other node which rows belong together.
+        keys: the lacking columns that decide in any other node which rows belong together.
     """
 
     def __init__(self, part: PlannedView, origins: Mapping[Node, Lacks]) -> None:
@@ -108,7 +114,9 @@ def find_side_branches(
 ) -> Iterator[tuple[Node, Node, list[str]]]:
     """Yield the branches of an aggregate that are less complete than its first, which has a row for each group.
 
-    Each comes with that first branch, and with the columns that only it computes.
+    Each comes with that first branch, and with the columns that only it computes. The branches are the inputs of a union, and
+    compute different aggregates of the same groups. ``bounds`` has the times from which on each node's rows include all their
+    events, or None if all rows do.
     """
     for union in (node for node in part.nodes if isinstance(node, Union) and node.is_side_by_side):
         first, *others = union.inputs

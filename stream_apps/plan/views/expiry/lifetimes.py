@@ -1,4 +1,10 @@
-"""How long the nodes of a view keep their rows under the declared retentions, and which views cannot let events expire."""
+"""How long the nodes of a view keep their rows under the declared retentions, and which views cannot let events expire.
+
+The planner uses this to refuse a view that needs expired events, and `fluvial explain` to describe each node. As nothing runs
+yet, the analysis assumes a sample time. `Frontiers` gives the cutoffs at that time, before which stored rows may be dropped.
+`Completeness` says which rows could be computed again. A node needs expired events if it stores a row for each event without a
+cutoff, or if its comparison with the clock reaches back beyond the retention.
+"""
 
 from collections.abc import Iterable
 from functools import lru_cache
@@ -63,6 +69,7 @@ class Lifetimes:
         return any(cutoff is None and rows in self._detailed for rows, cutoff in self._list_stores(node))
 
     def _compares_expired_events(self, node: ClockFilter) -> bool:
+        """Return whether a comparison with the clock can still change for events that have expired."""
         if not node.flag:
             return rejects_old_rows(node)
         for clock_ms in (SAMPLE_CLOCK_MS - offset_ms for offset_ms in _SAMPLE_UTC_OFFSETS_MS):
@@ -98,7 +105,7 @@ class Lifetimes:
         return f"the rows that events within the retention can reach{neighbours}"
 
     def needs_all_totals(self) -> bool:
-        """Return whether a rebuild needs the totals of frozen buckets too, because rows that still change include them."""
+        """Return whether a rebuild also needs the totals of expired time buckets, because changing rows include them."""
         return any(self._needs_all_totals_at(SAMPLE_CLOCK_MS - offset_ms) for offset_ms in _SAMPLE_UTC_OFFSETS_MS)
 
     def _needs_all_totals_at(self, clock_ms: int) -> bool:

@@ -1,4 +1,9 @@
-"""Finds the times that tie the output of a node to its inputs: a bucket in its scope, its position, or the clock."""
+"""Finds the times that tie the output of a node to its inputs: a bucket in its scope, its position, or the clock.
+
+Such a link lets stored rows expire: if no input before some time can change, neither can the output before a related time. The
+scope is the set of columns by which a node groups its input, the position is the column that orders a scope, and a `Reach` is how
+far before or after its own time an output row reads. `frontiers` and `completeness` follow these links.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -13,7 +18,7 @@ class TimeLink:
     """Each output row has a time, and reads only the input rows within some reach of it.
 
     Attributes:
-        sides: for each input, its time as ``position``, and that reach.
+        sides: an `Access` for each input, with its time column as ``position``, and the reach as ``before`` and ``after``.
         is_position: whether all stores of the node have their times as positions.
     """
 

@@ -1,4 +1,9 @@
-"""Which rows a running view can still list after events have expired. Its table has the others, and these no longer change."""
+"""Finds the old rows that a running view can no longer list, because its nodes have dropped them with expired events.
+
+To list rows means to produce them again from the nodes' stores, as for a new view that reads this one. The dropped rows no longer
+change, and remain in the view's Cassandra table. `Bounds` are times in epoch microseconds, by column. The frontier of a node has
+the bounds of its future changes, and its cutoffs say which stored rows it drops.
+"""
 
 from collections.abc import Mapping
 
@@ -20,9 +25,10 @@ from fluvial.stream_apps.plan.views.planned import PlannedView
 
 
 def find_dropped_rows(view: PlannedView, horizons: Mapping[str, int], clock_ms: int) -> tuple[FrozenRows, ...] | None:
-    """Return the old rows that a view cannot list after it has applied some horizons, if there are any.
+    """Return the old rows that a view cannot list after it has applied some horizons, as a column and a time.
 
-    Return None if no time tells them from the rows that can still change.
+    The tuple is empty if the view can list all rows. Return None if no time tells the dropped rows from those that can still
+    change.
     """
     frontiers = Frontiers(view, horizons, clock_ms)
     last = view.nodes[-1]
@@ -36,7 +42,10 @@ def find_dropped_rows(view: PlannedView, horizons: Mapping[str, int], clock_ms: 
 
 
 def _find_changing(view: PlannedView, node: Node, frontiers: Frontiers) -> Bounds:
-    """Return the frontier of a node, without the margin for `Access.spread`. Rows in it are computed again, but stay equal."""
+    """Return the frontier of a node, without the margin by which a join spreads equal times.
+
+    Rows in that margin are computed again, but stay equal.
+    """
     if isinstance(node, Map):
         return map_bounds(node, _find_changing(view, node.inputs[0], frontiers), view.types, find_least_value)
     frontier = dict(frontiers.bounds[node])

@@ -4,6 +4,9 @@
     compare with the clock      keeps them until the month ends
 
 No removal will ever arrive for an orphan. So after an erasure, each node must remove those of the id; see `dataflow.erasures`.
+
+This module chooses how a node does that. The id is the value being erased, and ``id_columns`` has the columns that are copies of
+it. ``frontiers.cutoffs`` has the nodes that drop expired rows themselves.
 """
 
 from collections.abc import Collection, Sequence, Set
@@ -38,7 +41,10 @@ class ResetGroups:
 
 
 def plan_orphan_removal(node: Node, id_columns: IdColumns, frontiers: Frontiers) -> RemoveInput | ResetGroups | None:
-    """Return how a node that is no first stateful node gets rid of an id's orphans; None if it has none, or cannot."""
+    """Return how a node gets rid of the orphans of an erased id; None if it has none, or cannot remove them.
+
+    The node must not be a first stateful node, whose frozen state is erased instead.
+    """
     by_input = [id_columns[source] for source in node.inputs]
     if not isinstance(node, Recompute) or not any(by_input):
         return None

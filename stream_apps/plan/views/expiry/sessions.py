@@ -3,8 +3,9 @@
     session by author           keeps the rows from the horizon on, and those of the session that reaches it
     total by (author, start)    is also grouped by the end, and drops the sessions that have ended before the horizon
 
-The start of a session says nothing: it can be of any age. Events are summarized in panes instead; see `rules.panes`. That needs
-the first and the last time of each pane, which a deletion would take away.
+Only the end of a session tells whether it can expire, because an open session can have begun at any time. Sessions over a table
+of events work differently: `rules.panes` summarizes the events in short time buckets, called panes. That needs the first and the
+last time of each pane, which a deletion in a changing table could take away.
 """
 
 from collections.abc import Sequence
@@ -22,7 +23,10 @@ def is_expiring_session(node: Node) -> bool:
 
 
 def follow_sessions(node: Recompute, bounds: Bounds) -> tuple[dict[str, int], NodeCutoffs] | None:
-    """Return the frontier and the cutoffs of such a node; None if the times of its input have no bound."""
+    """Return the earliest end that a changing session can have, by column, and which stored rows the node may drop.
+
+    ``bounds`` has the earliest times of future changes of the input. Return None if the session's time is not among them.
+    """
     [access] = node.accesses
     if access.position is None or access.position not in bounds:
         return None
@@ -33,7 +37,10 @@ def follow_sessions(node: Recompute, bounds: Bounds) -> tuple[dict[str, int], No
 
 
 def find_implied_end(rows: Node, groups: Sequence[str]) -> str | None:
-    """Return the column with the end of an expiring session, if some groups of unpruned rows decide it."""
+    """Return the column with the end of an expiring session, if ``groups`` has the session's key and start.
+
+    The plan must not be pruned yet, so that ``rows`` still has that column.
+    """
     for node in filter(is_expiring_session, list_nodes(rows)):
         assert isinstance(node, Recompute)
         start, end = node.columns[-2:]

@@ -2,6 +2,9 @@
 
 Only the order of the guesses matters: a table has more rows than those whose keys it mentions, and an equality drops more rows
 than a range.
+
+A `JoinGraph` has the inputs of some inner joins, and the groups of columns that these equate. One input refers to another if it
+is joined with the other's unique key, as through a foreign key.
 """
 
 from math import prod

@@ -1,6 +1,9 @@
 """A tree of inner joins as a set of inputs and conditions, without their order.
 
 (a JOIN b ON a.k = b.k) JOIN c ON c.k = b.k AND c.x > a.x        inputs a, b, c; equal columns (a.k, b.k, c.k); c.x > a.x
+
+`build_graph` takes apart the nodes that the translation made in the written order, so that `greedy` can join them in another.
+Conditions are DuckDB's syntax trees.
 """
 
 from collections.abc import Sequence, Set
@@ -61,7 +64,7 @@ def list_filters(node: Node) -> list[Tree]:
 
 
 def list_applied_filters(node: Node) -> list[Tree]:
-    """Like `list_filters`, with those of the maps before it."""
+    """Return the conditions by which a map, and the maps directly before it, drop rows."""
     return [*list_applied_filters(node.inputs[0]), *list_filters(node)] if isinstance(node, Map) else []
 
 

@@ -4,6 +4,9 @@ sales JOIN shops JOIN cities WHERE country = 'NO'        becomes     sales JOIN 
 
 Joins on a unique key come first, whatever the estimates say. Their results are no larger than one of their inputs, while any
 other join can multiply rows without a bound. Between equal choices, the written order decides.
+
+The graph has the inputs and conditions of the inner joins, without their order. A semi join stands for ``IN`` or ``EXISTS``, and
+is applied as soon as it is cheaper than the next join. Sizes are relative guesses from keys and conditions.
 """
 
 from collections.abc import Sequence
@@ -76,6 +79,8 @@ def _apply_last(builder: Builder, source: Relation, semi_joins: Sequence[SemiJoi
 
 
 class _JoinPlanner:
+    """Joins the inputs of a graph, a pair at a time. ``differs_from_written`` says whether that has changed the plan."""
+
     def __init__(self, builder: Builder, graph: JoinGraph, semi_joins: Sequence[SemiJoin]) -> None:
         self._builder = builder
         self._graph = graph
@@ -166,7 +171,10 @@ class _JoinPlanner:
 
 
 def _choose_column(group: Sequence[str], subtree: _Subtree) -> str | None:
-    """Return one of some equal columns. With its key a join knows of unique rows, and with its partitioning saves a shuffle."""
+    """Return the column of a subtree among some equal columns.
+
+    It prefers a column of the key, which tells the join that rows are unique, or of the partitioning, which saves a shuffle.
+    """
     preferred = (*(subtree.key or ()), *(subtree.node.traits.partitioning or ()))
     own_columns = (column for column in group if column in subtree.node.columns)
     return max(own_columns, key=preferred.count, default=None)

@@ -4,7 +4,8 @@ a.k = b.k AND a.k < 10                                 implies     b.k < 10
 (a.x = 1 AND b.y = 2) OR (a.x = 3 AND b.y = 4)         implies     a.x = 1 OR a.x = 3
 a.k = b.k AND a.j = b.k                                implies     a.k = a.j
 
-Copies only consist of expressions that cannot fail, so they cause no dead letters.
+Applying them before the joins keeps rows from being sent and stored. The implied conditions only consist of expressions that
+cannot fail, so they cause no dead letters.
 """
 
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from fluvial.stream_apps.plan.views.syntax import Tree, conjuncts_of, parse_expr
 
 
 def list_missing_filters(builder: Builder, graph: JoinGraph, rows: Node) -> list[Tree]:
-    """Return the conditions of a graph that read only one of its inputs, and the implied ones that this does not apply yet."""
+    """Return the written and implied conditions that read only the input ``rows``, and that it does not apply yet."""
     written = [condition for condition in graph.conditions if columns_of(condition) <= set(rows.columns)]
     copies = [*_copy_across_equalities(graph, rows), *_narrow_alternatives(builder, graph, rows)]
     safe_copies = [copy for copy in copies if is_safe_condition(builder, rows, copy)]
@@ -34,6 +35,7 @@ def _equate_own_columns(graph: JoinGraph, rows: Node) -> Iterator[Tree]:
 
 
 def _copy_across_equalities(graph: JoinGraph, rows: Node) -> Iterator[Tree]:
+    """Yield the selective conditions on other inputs, rewritten for the equal columns of ``rows``."""
     own_by_equal = {
         equal: own for group in graph.equal_columns for own in group if own in rows.columns for equal in group
     }
@@ -45,6 +47,8 @@ def _copy_across_equalities(graph: JoinGraph, rows: Node) -> Iterator[Tree]:
 
 
 def _narrow_alternatives(builder: Builder, graph: JoinGraph, rows: Node) -> Iterator[Tree]:
+    """Yield what each ``OR`` over several inputs implies for ``rows`` alone."""
+
     def is_own(part: Tree) -> bool:
         columns = columns_of(part)
         return bool(columns) and columns <= set(rows.columns) and is_safe_condition(builder, rows, part)

@@ -1,6 +1,9 @@
 """A condition with ``IN`` or ``EXISTS`` as a join, which can run anywhere after the columns that it reads.
 
 Unlike the node of a subquery, such a join stores no rows that it drops, and with only equal keys no output at all.
+
+`subqueries` creates a `SemiJoin` for such a condition, and `greedy` chooses its place among the other joins. The outer rows are
+those that it filters.
 """
 
 from collections.abc import Sequence
@@ -19,7 +22,7 @@ from fluvial.stream_apps.plan.views.traversal import reads_events
 
 @dataclass(frozen=True, eq=False)
 class SemiJoin:
-    """Keeps the rows that have a match among ``rows``, or those that have none."""
+    """Keeps the outer rows that have a match among ``rows`` under ``conditions`` (SEMI), or those that have none (ANTI)."""
 
     kind: Literal["SEMI", "ANTI"]
     rows: Node
@@ -42,7 +45,8 @@ class SemiJoin:
         has_lists = any(builder.types[column].endswith("]") for column in self.outer_columns)
         if has_lists or reads_clock(list(self.conditions)):
             return False
-        # The join would filter the events before their distinct keys, whose frozen state a rebuild could then not continue.
+        # The join would filter the events before it takes their distinct keys. That changes the node with the frozen state, which
+        # a rebuild could then not continue.
         if reads_events(self.rows) and any(columns_of(one) <= set(self.rows.columns) for one in self.conditions):
             return False
         cannot_fail = all(is_safe_condition(builder, both, condition) for condition in self.conditions)

@@ -1,1 +1,4 @@
-"""The passes that add tables and views to a deployment's plan. `fluvial.stream_apps.plan.planner` has their order."""
+"""The planner's passes that add Python functions, views and result schemas to the catalog.
+
+`fluvial.stream_apps.plan.planner` has their order.
+"""

@@ -1,4 +1,4 @@
-"""Check the Python functions, and make them known to the databases of this process.
+"""A pass of the planner: checks the user's Python functions, and makes them known to the DuckDB databases of this process.
 
 Input:  @fluvial.function def sentiment(body: str) -> float: …
 Output: graph.functions["sentiment"]
@@ -9,7 +9,7 @@ from fluvial.stream_apps.plan.drafts import GraphDraft
 
 
 def collect_functions(graph: GraphDraft) -> None:
-    """Fill ``functions``."""
+    """Add the declared functions to ``graph``, the unfinished catalog. Raises `PipelineError` for an invalid one."""
     graph.functions = index_functions(one for declaration in graph.declarations for one in declaration.functions)
     if not graph.functions:
         return

@@ -1,7 +1,11 @@
-"""Check and plan the views.
+"""A pass of the planner: checks and plans all views, and adds them to ``graph``, the unfinished catalog.
 
 Input:  CREATE MATERIALIZED VIEW hours AS SELECT … FROM iot_readings …
 Output: graph.views["hours"], and graph.tables["iot_readings"] for the topic that it reads
+
+It expands macros, adds the rows that an upgrade has carried over from pipelines, checks sizes and determinism, plans the
+materialized views, and checks the saved queries, which are the views without ``MATERIALIZED``. `RefusedViews` runs these phases,
+and goes on after an invalid view.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,7 +16,7 @@ from fluvial.stream_apps.plan.drafts import GraphDraft
 
 
 def plan_views(graph: GraphDraft) -> None:
-    """Fill ``macros``, ``views`` and ``saved_views``. An error has the first mistake of each view."""
+    """Fill ``macros``, ``views`` and ``saved_views`` of the draft. Its error reports the first mistake of each view."""
     written = [view for declaration in graph.declarations for view in declaration.views]
     macros = [macro for declaration in graph.declarations for macro in declaration.macros]
     if not written and not macros:

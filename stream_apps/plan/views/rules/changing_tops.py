@@ -2,6 +2,10 @@
 
 rows → top                              becomes     rows → TopN
 rows → Exchange by day → top by day     becomes     rows → TopN → Exchange by day → TopN
+
+A plain top N is a `Recompute` node, which reads all rows of a group after a change. A `TopN` also keeps a copy of the group's
+first rows, and usually reads only these. In the second case, each partition first takes its own top N, so that few rows pass the
+exchange to the one busy partition.
 """
 
 from dataclasses import replace
@@ -26,10 +30,11 @@ from fluvial.stream_apps.plan.views.syntax import column_of, parse_expression
 
 
 def bound_top(builder: Builder, node: Node) -> Node:
-    """Replace a top N that stores its input."""
+    """Return a `TopN` for a plain top N where that is possible, and any other node as it is."""
     if type(node) is not Recompute or not node.top_rows:
         return node
-    # A rebuild must continue the frozen state of a first stateful node. Without a time, it allows no retention, and so has none.
+    # A rebuild must continue the frozen state of a first stateful node. A top N without a time allows no retention, and so has no
+    # frozen state.
     if has_own_events(node.inputs[0]) and any(list_links(node, builder.types)):
         return node
     [source] = node.inputs

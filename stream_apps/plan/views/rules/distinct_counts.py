@@ -5,7 +5,9 @@ SELECT day, count(*), count(DISTINCT bidder) … GROUP BY day
 rows ─┬─ total by day ─────────── Exchange by day ───────────────────────────────────────────┬─ merge by day
       └─ total by (day, bidder) ─ Exchange by day ─ total by (day, bidder) ─ total by day ───┘
 
-In a separate plan, aggregates such as a median get a further branch. The totals then stay what they were without these.
+A total is an aggregate that is updated from changes alone. The lower branch counts how often each value occurs, and then counts
+the values that do. In the plan variant "separate", aggregates such as a median get a further branch. Adding one then leaves the
+totals unchanged, so that they can continue their frozen states.
 """
 
 from collections.abc import Callable, Mapping
@@ -28,7 +30,10 @@ from fluvial.stream_apps.plan.views.traversal import before_exchange
 
 
 def split_distinct_counts(builder: Builder, node: Node, can_merge: Callable[[Builder, Tree], bool] = is_total) -> Node:
-    """Return what replaces a node of a pruned plan, or that node."""
+    """Return the branches and their merge for an aggregate with distinct counts; any other node as it is.
+
+    The plan must be pruned. ``can_merge`` says which other aggregates may join the first branch.
+    """
     if not isinstance(node, Recompute) or node.kind != "aggregate" or not node.traits.is_unique:
         return node
     key = node.traits.key

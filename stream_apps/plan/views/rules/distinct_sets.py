@@ -3,7 +3,7 @@
 rows → Exchange → count(DISTINCT bidder) by ROLLUP (site)       becomes     rows ─┬─ aggregate by site ─ Exchange ─┬─ Union
                                                                                   └─ aggregate of all ─────────────┘
 
-`distinct_counts` then makes totals of each aggregate.
+The rule in `distinct_counts` then turns each of these aggregates into totals, which are updated from changes alone.
 """
 
 from fluvial.stream_apps.plan.views.builder import Builder, exchange
@@ -12,7 +12,7 @@ from fluvial.stream_apps.plan.views.nodes import Exchange, Node, Recompute, Unio
 from fluvial.stream_apps.plan.views.rules.distinct_counts import find_counted_column
 from fluvial.stream_apps.plan.views.rules.partial_results import list_aggregates, plan_grouping_sets
 
-# Each set stores its own values. A cube of three columns has so many.
+# Each set stores its own values. This limit allows a CUBE of three columns.
 MAX_DISTINCT_SETS = 8
 
 
@@ -30,7 +30,7 @@ def has_distinct_sets(builder: Builder, node: Node) -> bool:
 
 
 def split_distinct_sets(builder: Builder, node: Node) -> Node:
-    """Return a union with the partitioning of an aggregate, on which later nodes may rely."""
+    """Replace an aggregate by the union of its grouping sets. It keeps the partitioning, on which later nodes rely."""
     if not isinstance(node, Recompute) or not has_distinct_sets(builder, node):
         return node
     [source] = node.inputs

@@ -1,4 +1,4 @@
-"""Shortens the plans of `distinct_counts`, and spreads the values of a popular group over the partitions.
+"""Shortens the plan of ``count(DISTINCT x)``, and spreads the values of a popular group over the partitions.
 
 SELECT day, count(*), count(DISTINCT bidder) … GROUP BY day
 
@@ -6,6 +6,10 @@ rows ─ total by (day, bidder) ─ Exchange by (day, bidder) ─ total by (day,
 
 The first exchange and its total are only needed if a bidder has rows in several partitions. Other aggregates than ``count(*)``
 keep their own total by day. The first totals keep their stored columns, so a rebuild continues their frozen states.
+
+The rule in `distinct_counts` has planned a merge over a union. The union's first branch has the other aggregates, and each
+further branch counts one column's distinct values. This rule rewrites the branches to the form above. A total, or `Accumulate`
+node, is an aggregate that is updated from changes alone. A flag here says whether a value meets the ``FILTER`` of a count.
 """
 
 from dataclasses import replace
@@ -34,7 +38,7 @@ def shorten_distinct_counts(builder: Builder, node: Node) -> Node:
     for count in counts:
         if isinstance(count, Accumulate):
             branches.append(_count_values(builder, rows, count, row_counts=[] if branches else results))
-        else:  # the remaining aggregates of a separate plan
+        else:  # aggregates such as a median, in the plan variant "separate"
             branches.append(count)
     if len({branch.traits.place for branch in branches}) > 1:
         branches = [gather(branch, key) for branch in branches]

@@ -9,6 +9,9 @@ is first planned as a subquery that adds the mean to each row, so that each chan
 
 The same applies to a join with a single row, as in ``FROM items, (SELECT avg(price) AS mean FROM items) WHERE price > mean``.
 An equality needs no order of the rows, so it becomes a semi join with the bound.
+
+A global value is one that is the same for all rows, and a bound is an expression of it. A `DynamicFilter` node stores its rows in
+the order of the compared value, in one partition.
 """
 
 import re
@@ -64,7 +67,7 @@ class Operands:
 
 
 def filter_dynamically(builder: Builder, node: Node) -> Node:
-    """Return what replaces a node of a pruned plan, or that node."""
+    """Replace a filter or join of a pruned plan that compares rows with a global value. Other nodes stay."""
     if isinstance(node, Map) and node.where and node.source == "__input0":
         return _replace_subqueries(builder, node) or node
     if type(node) is Join and node.join_type == "INNER" and not node.accesses[0].scope:
@@ -162,7 +165,7 @@ def _plan_filter(builder: Builder, rows: Node, values: Node, condition: Tree, ne
 
 
 def find_operands(builder: Builder, rows: Node, values: Node, condition: Tree) -> Operands | None:
-    """Return None unless a condition only reads ``values`` in order to compare them with one value of the row."""
+    """Split a condition into its `Operands`; None unless it only compares one value of ``rows`` with ``values``."""
 
     def reads(node: Node, expression: Tree) -> bool:
         return not columns_of(expression).isdisjoint(node.columns)
@@ -208,7 +211,7 @@ def _find_compared_type(builder: Builder, types: Sequence[str]) -> str | None:
 def compute_as(
     builder: Builder, node: Node, expressions: Sequence[Tree], types: Sequence[str], kept_columns: Sequence[str]
 ) -> tuple[Node, dict[str, str]]:
-    """Return a node with some of its columns and with expressions in given types, and their columns by `signature`."""
+    """Return a node with ``kept_columns`` and with expressions cast to ``types``, and their columns by `signature`."""
     columns = {}
     computed = {}
     for expression, own_type, sql_type in zip(expressions, builder.list_types([node], expressions), types, strict=True):

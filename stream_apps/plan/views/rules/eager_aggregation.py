@@ -3,6 +3,10 @@
 SELECT building, hour, avg(celsius) FROM readings JOIN devices USING (device) GROUP BY ALL
 
 readings → Exchange → join → Total       becomes     readings → Total by (device, hour) → Exchange → join → Total
+
+A `Total` is an aggregate node that keeps partial results, such as sums and counts. The first total groups the events by the join
+key and by their part of the groups, and the second one merges its partial results. The rule applies to a `DeltaJoin`, which is an
+inner join on equal keys.
 """
 
 from collections.abc import Mapping, Sequence
@@ -74,7 +78,7 @@ def _aggregate_events(
     groups = tuple(column for column in events.columns if column in deciding)
     if accumulate(builder, events, groups, total.partials) is None:
         return None
-    # Without known values, each count gets a column of its own.
+    # If no column is known to be free of nulls, each count gets a column of its own.
     planner = TotalPlanner(builder, replace(events, traits=replace(events.traits, not_null=frozenset())), groups)
     for one in total.partials.values():
         condition = f" FILTER (WHERE {one.condition})" if one.condition else ""

@@ -1,6 +1,9 @@
-"""Replaces totals per key and fixed time bucket with the compiled strategy, if nothing else in the view reads their table.
+"""Replaces a total by key and fixed time bucket with a `Fold`, if nothing else in the view reads its table.
 
 Scan → Map(filter, time_bucket) → Total by (meter, bucket)        becomes        Scan → Fold
+
+A `Total` is an aggregate node that runs SQL and stores its input. A `Fold` computes the same partial results, such as counts and
+sums, in compiled loops, directly from the table's events, and stores only its results.
 """
 
 import re
@@ -49,6 +52,7 @@ def fold_totals(root: Node, tables: Mapping[str, SqlTable], types: Mapping[str, 
 
 
 def _plan_fold(total: Total, mapping: Map, scan: Scan, table: SqlTable, types: Mapping[str, str]) -> Fold | None:
+    """Return the `Fold` that replaces a total and the map before it; None if the total does not fit."""
     keys = {column: scan.fields[column] for column in total.groups if column in scan.fields}
     buckets = [column for column in total.groups if column not in keys]
     time = next((column for column, name in scan.fields.items() if name == table.time), None)

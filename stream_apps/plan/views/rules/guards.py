@@ -7,6 +7,9 @@ becomes
     Map(amount = text::INT WHERE kind = 'number' AND active) → Map(WHERE kind = 'number')
 
 The guard is a copy of the condition. It also sees rows that the subquery drops, so it lets those pass for which it fails.
+
+A row for which an expression fails becomes a dead letter. DuckDB applies the outer condition first, and so never evaluates the
+expression for such a row.
 """
 
 from dataclasses import replace
@@ -26,7 +29,7 @@ from fluvial.stream_apps.plan.views.syntax import (
 
 
 def guard_expressions(builder: Builder, node: Node) -> Node:
-    """Return a filter whose conditions also precede the expressions below it that can fail."""
+    """If a node is a filter, copy its conditions into the earlier maps whose expressions can fail."""
     if not isinstance(node, Map) or not node.where or not isinstance(node.inputs[0], Map | Union):
         return node
     [source] = node.inputs
@@ -36,6 +39,7 @@ def guard_expressions(builder: Builder, node: Node) -> Node:
 
 
 def _can_be_tried(condition: Tree) -> bool:
+    """Return whether a condition can be copied into ``try()``: it has no Python function, ``error()`` or subquery."""
     is_volatile = calls_function(condition) or any(function_of(part) == "error" for part in walk(condition))
     return not is_volatile and not any("class" in part and is_subquery(part) for part in walk(condition))
 

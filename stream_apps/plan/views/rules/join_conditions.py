@@ -1,8 +1,10 @@
-"""Makes the conditions of an outer join that read only one side part of its key, so that `key_joins` applies.
+"""Makes the conditions of an outer join that read only one side part of its key, so that it compares nothing but keys.
 
 a LEFT JOIN b ON a.k = b.k AND a.active       becomes     … ON a.k = b.k AND (CASE WHEN a.active THEN true END) = true
 
-A row that fails them has a null in its key, so it passes through without being stored.
+The rule in `key_joins` can then turn it into a join that stores no output. A join's ``safe_condition`` has the equality of its
+keys, and ``fallible_condition`` the rest of ``ON``. A row that fails the moved conditions has a null in its key, so it passes
+through without being stored.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Lets a top N over a join of many rows with many keep only what it needs to choose. It stores each candidate.
+"""Reduces what a top N over a many-to-many join stores. Without this rule, it stores each joined row as a candidate.
 
     follows JOIN posts USING (author) QUALIFY row_number() OVER (PARTITION BY reader ORDER BY t DESC) <= 20
 
@@ -45,7 +45,7 @@ class _Lookup:
 
 
 def narrow_tops(builder: Builder, root: Node, outputs: Set[str]) -> Node:
-    """Rewrite a plan that is not pruned yet, and so still has the keys of all tables."""
+    """Apply both reductions to each such top N. The plan must not be pruned yet, so that it has the keys of all tables."""
     tops = filter(_is_top, list_nodes(prune_columns(root, outputs)))
     carried_columns = {column for top in tops for column in top.columns}
     return rewrite_nodes(root, partial(_narrow_top, builder, carried_columns)) if carried_columns else root
@@ -62,7 +62,7 @@ def _narrow_top(builder: Builder, carried_columns: Set[str], top: Node) -> Node:
     assert isinstance(top, Recompute)
     lookups = _list_lookups(builder, join, carried_columns - columns_in(top.top_rank))
     top = replace(top, inputs=(_replace_join(top.inputs[0], _limit_matches(builder, join, top)),))
-    # Later nodes rely on its place, to which only an exchange can bring the rows back.
+    # Later nodes rely on its partitioning, which an exchange can only restore in the shuffle topic.
     if not lookups or not top.rank_limit or top.traits.place != SHUFFLE:
         return top
     rows: Node = _prepare_for_join(top)
@@ -88,7 +88,7 @@ def _replace_join(rows: Node, join: DeltaJoin) -> Node:
 
 
 def _limit_matches(builder: Builder, join: DeltaJoin, top: Recompute) -> DeltaJoin:
-    """Return a join with only the first rows of each key, if one of its sides alone decides the order of a top N."""
+    """Return a join with only the first rows of each key on one side, if that side alone decides the order of a top N."""
     window = parse_expression(top.top_rank)
     partition = columns_of({"partitions": window["partitions"]})
     orders = [order for order in window["orders"] if columns_of(order["expression"])]

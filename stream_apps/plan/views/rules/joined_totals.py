@@ -1,7 +1,11 @@
-"""Extends `eager_aggregation` to outer joins, and to the several totals of a distinct count.
+"""Aggregates events before their join with a changing table, in the cases that the rule in `eager_aggregation` leaves out.
 
 SELECT country, day, count(DISTINCT user) FROM likes JOIN users USING (user) GROUP BY ALL       a total by (user, day) first
 SELECT post, count(like_id) FROM posts LEFT JOIN likes USING (post) GROUP BY ALL                a total by post first
+
+These cases are outer joins, and joins that several totals read, as for a distinct count. A total is an aggregate node that keeps
+partial results, such as sums and counts. One early total computes the partial results for all readers, and each reader merges
+them after the join. So the join neither receives nor stores single events.
 """
 
 from collections import defaultdict
@@ -30,7 +34,7 @@ from fluvial.stream_apps.plan.views.traversal import before_exchange, list_nodes
 
 
 def aggregate_before_joins(builder: Builder, root: Node) -> Node:
-    """Return a plan without the joins of events that only totals read."""
+    """Return a plan in which each suitable join that only totals read gets totals of its events."""
     nodes = list_nodes(root)
     readers = defaultdict[Node, list[Node]](list)
     for node in nodes:
@@ -57,7 +61,10 @@ def aggregate_before_joins(builder: Builder, root: Node) -> Node:
 def _replace_totals(
     builder: Builder, join: DeltaJoin, computed: Mapping[str, str], totals: Sequence[Total]
 ) -> dict[Node, Node]:
-    """Return a replacement for each total of a join with further computed columns, or for none."""
+    """Return a replacement for each of the totals that read a join; an empty dict if the rule does not apply.
+
+    ``computed`` has the columns that a map between the join and the totals adds.
+    """
     side = int(join.inputs[0].traits.is_changing)
     events = before_exchange(join.inputs[side])
     if not has_own_events(events) or not join.inputs[1 - side].traits.is_changing:

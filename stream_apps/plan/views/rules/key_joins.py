@@ -2,6 +2,9 @@
 
 a LEFT JOIN b USING (k)       Join          becomes     OuterJoin
 a JOIN b USING (k)            DeltaJoin     stores no positions, which only repeat the ids
+
+A plain `Join` also stores its output. A `DeltaJoin`, and its subclass `OuterJoin`, instead join each change with the stored rows
+of the other side. A position is the column that orders the stored rows of one key.
 """
 
 from collections.abc import Mapping
@@ -12,7 +15,7 @@ from fluvial.stream_apps.plan.views.nodes import OPTIONAL_SIDES, WHOLE_SCOPE, Ac
 
 
 def join_changes(builder: Builder, node: Node) -> Node:
-    """Return what replaces a node of a pruned plan, or that node."""
+    """Replace a join of a pruned plan that only compares keys. Return any other node as it is."""
     if not isinstance(node, Join) or not compares_only_keys(node, builder.types):
         return node
     accesses = tuple(Access(access.scope, None, WHOLE_SCOPE, WHOLE_SCOPE) for access in node.accesses)

@@ -3,6 +3,9 @@
     readings r WHERE power > (SELECT avg(power) FROM readings WHERE meter = r.meter)
 
 is first planned as a join, in which each new mean meets all readings of its meter. A `KeyedFilter` sorts them by power.
+
+A total is an aggregate that is updated from changes, and a bound is the expression of it that the rows are compared with. A
+position is the number by which a node sorts the stored rows of one key.
 """
 
 from dataclasses import replace
@@ -29,7 +32,7 @@ from fluvial.stream_apps.plan.views.rules.dynamic_filters import compute_as, fin
 from fluvial.stream_apps.plan.views.subquery_joins import is_null_without
 from fluvial.stream_apps.plan.views.syntax import conjuncts_of, parse_expression, signature, substitute
 
-# Rows with equal values get so many positions, so that a new one does not compute all others again.
+# Rows with equal values are spread over this many positions, so that a new row does not cause all of them to be computed again.
 _SPREAD = 1 << 24
 
 
@@ -52,6 +55,7 @@ def filter_by_totals(builder: Builder, node: Node) -> Node:
 
 
 def _accumulates(builder: Builder, rows: Node) -> bool:
+    """Return whether the rows of a node keep growing, because they are events or have a time in their key."""
     return has_events(rows) or any(is_time(builder.types[column]) for column in rows.traits.key)
 
 

@@ -1,6 +1,8 @@
-"""Gives a row another id when an update moves it to another task, unless a later node does; see `placement`.
+"""Gives a row another id when an update moves it to another task, unless a later node gives it a new id anyway.
 
-Such an exchange remains where an unused window function was dropped, because later steps may rely on its partitioning.
+An exchange normally keeps the ids of its input. If an update changes the exchange's key, one task gets the removal of an id and
+another task its addition, and their versions cannot be compared. Such an exchange is called unsafe. It remains where an unused
+window function was dropped, because later nodes may rely on its partitioning.
 """
 
 from dataclasses import replace
@@ -12,7 +14,10 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes
 
 
 def add_keys_to_ids(view: PlannedView, root: Node) -> Node:
-    """Rewrite a plan of a view. For the last exchange of an alert, see `has_alerts_in_one_task`."""
+    """Return a plan whose unsafe exchanges make their key part of each row's id.
+
+    The last exchange of an alert is left alone. If it is unsafe, `placement` sends all alerts to one task instead.
+    """
     nodes = list_nodes(root)
     unsafe = set(list_unsafe_exchanges(nodes))
     if view.declared.alert:

@@ -17,5 +17,8 @@ def is_further_exchange(node: Node) -> bool:
 
 
 def allow_local_exchange(_builder: Builder, node: Node) -> Node:
-    """Set `Exchange.can_be_local`. This must follow all rules that add exchanges."""
+    """Let a single task pass the rows of a further exchange to itself in memory.
+
+    This must follow all rules that add exchanges.
+    """
     return replace(node, can_be_local=True) if isinstance(node, Exchange) and is_further_exchange(node) else node

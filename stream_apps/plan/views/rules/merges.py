@@ -3,6 +3,10 @@
 merge of counts and exact sums          becomes     Accumulate → Map
 merge with extremes or doubles          becomes     Merge → Map
 Total of exact sums of 128 bits         becomes     Accumulate
+
+A merge is the node that combines the partial aggregates of all partitions. As a plain `Recompute`, it stores both its input and
+its output. An `Accumulate` stores only its output, which suffices if removed rows can be subtracted. A `Merge` stores only its
+input. The `Map` computes the final values, such as a mean from its sum and its count.
 """
 
 import re
@@ -32,7 +36,7 @@ _SUM = re.compile(r"CASE WHEN __c\d+ > 0 THEN (__c\d+) END")
 
 
 def compile_merge(builder: Builder, node: Node) -> Node:
-    """Replace a merge by key. One without a key stores a row per partition, and has a result without any input."""
+    """Replace a merge that has groups. One without groups stays: it stores little, and has a result without any input."""
     if type(node) is not Recompute or node.kind != "merge" or node.has_rows_without_input:
         return node
     [source] = node.inputs
@@ -84,9 +88,10 @@ def _print_result(builder: Builder, column: str, formula: str) -> str:
 
 
 def _can_compile(builder: Builder, rows: Node, partial: Partial, nested_sums: int) -> bool:
-    """Like `can_fold`, but also for a sum whose terms are at most so many nested sums of 64 bits.
+    """Return whether compiled loops can compute a partial result over some rows.
 
-    Compiled loops would not notice an overflow. With two nested sums, that takes over 10¹⁹ joined rows.
+    A sum of 128 bits qualifies if its terms come from 64-bit values through at most ``nested_sums`` earlier sums. Compiled loops
+    would not notice an overflow. With two nested sums, that takes over 10¹⁹ joined rows.
     """
     if can_fold(partial, set(rows.columns), builder.types):
         return True

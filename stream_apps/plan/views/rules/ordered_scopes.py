@@ -3,6 +3,9 @@
     orders JOIN payments USING (order_id)        the scope of order 17 is 17
 
 Such ids mostly grow, and changes concern the newest. Lookups then skip the older files, and nothing needs to merge these.
+
+A store sorts its rows by a 64-bit number for their scope, which has the columns by which they are looked up. That number is
+normally a hash. With a leading column, it begins with the value of that column.
 """
 
 from collections.abc import Mapping
@@ -14,7 +17,7 @@ _ID_TYPES = ("INTEGER", "BIGINT")
 
 
 def order_scopes(types: Mapping[str, str], node: Node) -> Node:
-    """Choose the leading column of a node that looks up its rows by key."""
+    """Return a node that looks up its rows by key with a leading column, if one fits. ``types`` has the SQL types."""
     if not isinstance(node, Accumulate | DeltaJoin | Leaders | Reduce):
         return node
     scope = node.accesses[0].scope

@@ -1,6 +1,8 @@
-"""Lets inner joins of changing tables store narrower rows; see `views.nodes.packing`.
+"""Lets inner joins of changing tables store their rows in a narrower form.
 
-Joins of events keep all columns as they are, because expiry and erasure search their stores by these.
+That helps if the join has a single integer key, which already is the sort key of its stores, or decimals that fit into 64 bits.
+This rule only sets ``packs_rows``, and workers convert the rows in `views.nodes.packing`. Joins of events keep all columns as
+they are, because expiry and erasure search their stores by these.
 """
 
 import re
@@ -15,7 +17,7 @@ _DECIMAL = re.compile(r"DECIMAL\((\d+),\d+\)")
 
 
 def pack_joined_rows(builder: Builder, node: Node) -> Node:
-    """Replace a join that has a single integer key, or stores a narrow decimal."""
+    """Set ``packs_rows`` on a join that has a single integer key, or stores a decimal of up to 18 digits."""
     if type(node) is not DeltaJoin or reads_events(node):
         return node
     ordered = order_scopes(builder.types, node)

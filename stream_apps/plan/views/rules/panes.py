@@ -2,6 +2,10 @@
 
 hop → Total                       becomes     Accumulate per step → hop → merge
 Exchange → session → Total        becomes     Accumulate per gap → its first and last time → Exchange → session → merge
+
+The first line is for hopping windows, and the second for sessions. A `Total` is an aggregate node that stores its input, and an
+`Accumulate` is one that stores only its results. With panes, the windows are computed from one row for each pane instead of each
+event, and the merge combines the partial results of a window's panes.
 """
 
 from dataclasses import replace
@@ -26,7 +30,7 @@ _INSTANTS = ("TIMESTAMP", "TIMESTAMP WITH TIME ZONE")
 
 
 def aggregate_panes(builder: Builder, node: Node) -> Node:
-    """Return what replaces a node of a pruned plan, or that node."""
+    """Replace a total over hopping windows or sessions in a pruned plan. Return any other node as it is."""
     if isinstance(node, Distinct):
         return node
     match node:
@@ -40,6 +44,7 @@ def aggregate_panes(builder: Builder, node: Node) -> Node:
 
 
 def _hop_panes(builder: Builder, total: Total, hop: Map) -> Node | None:
+    """Return the totals of the panes, once for each of their windows; None if the total or the window sizes do not fit."""
     _, time, size, step = arguments_of(parse_expression(hop.source))
     time_column = column_of(time) or ""
     size_us = measure_interval(size) or 0
@@ -57,7 +62,10 @@ def _hop_panes(builder: Builder, total: Total, hop: Map) -> Node | None:
 
 
 def _chain_panes(builder: Builder, total: Total, sessions: Recompute) -> Node | None:
-    """No two times of a pane are further apart than the gap, so its first and its last one give the same sessions as all."""
+    """Return the totals of the panes with the bounds of their sessions; None if the total does not fit.
+
+    No two times of a pane are further apart than the gap, so its first and its last time give the same sessions as all its times.
+    """
     [access] = sessions.accesses
     [source] = sessions.inputs
     time = access.position or ""

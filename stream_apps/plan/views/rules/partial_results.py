@@ -2,6 +2,9 @@
 
 Exchange → arg_max(x, t) by site        becomes     Total by site → Exchange → merge
 sum(x) by ROLLUP (site, meter)          becomes     the union of one aggregate for each set
+
+A `Total` keeps partial results for each group, such as a sum and a count, and updates them from changes alone. An aggregate is
+mergeable if it has such partial results. Each partition then totals its own rows, and a merge combines the partitions.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,7 +17,7 @@ from fluvial.stream_apps.plan.views.nodes import Exchange, Map, Node, Recompute,
 from fluvial.stream_apps.plan.views.syntax import Tree, column_of, parse_expression
 from fluvial.stream_apps.plan.views.traversal import before_exchange, exchange_like
 
-# Each set has its own steps. A cube of five columns has so many.
+# Each set has its own nodes. This limit allows a CUBE of five columns.
 MAX_GROUPING_SETS = 32
 
 
@@ -58,7 +61,10 @@ def list_aggregates(node: Recompute) -> list[Tree]:
 def plan_grouping_sets(
     builder: Builder, node: Recompute, rows: Node, place: Callable[[Node], Node]
 ) -> tuple[Node, ...]:
-    """Return the results of each set of an aggregate. ``place`` brings groups into the partitions of that node."""
+    """Return a branch for each grouping set of the aggregate ``node``, computed from ``rows``.
+
+    ``place`` takes the groups of one set, and brings them into the partitions of ``node``.
+    """
     calls = _parse_calls(node)
     groupings = {column: call for column, call in calls.items() if call["type"] == "GROUPING_FUNCTION"}
     results = {column: node.select[column] for column in calls if column not in groupings}

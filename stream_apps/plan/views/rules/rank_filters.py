@@ -1,7 +1,10 @@
-"""Finds the top N in the filters of ranks that `limit_ranking` does not know.
+"""Turns a window of ranks into a top N, for the filters and limits that the translation does not recognise.
 
 rank() … BETWEEN 2 AND 5        3 >= row_number() …        rank() … IN (1, 2)        dense_rank() … <= 3
 SELECT rank() OVER (ORDER BY score DESC) … ORDER BY score DESC LIMIT 10
+
+The translation only knows the form ``rank <= 3``, in `limit_ranking`. A window node computes the ranks of all rows after a
+change, while a `TopN` node usually reads only the first rows. The filter or limit itself stays in the plan.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -90,7 +93,7 @@ def _parse_results(window: Recompute) -> dict[str, Tree]:
 
 
 def _limit_window(builder: Builder, window: Recompute, rank: Tree, limit: int) -> Node:
-    """Return a top N with the rows of a window up to a rank, or that window if `bound_top` does not apply."""
+    """Return a `TopN` with the rows of a window up to a rank, or that window if no `TopN` can replace it."""
     top = bound_top(builder, _plan_top(window, rank, limit))
     if not isinstance(top, TopN):
         return window
@@ -123,6 +126,7 @@ def _list_upper_bounds(condition: Tree) -> Iterator[tuple[Tree, list[Tree]]]:
 
 
 def _plan_top(window: Recompute, rank: Tree, limit: int) -> Recompute:
+    """Return a plain top N with the columns of a window, and its rows for which the call ``rank`` is at most ``limit``."""
     [access] = window.accesses
     has_dense_ranks = rank["function_name"] in _DENSE_RANKS and limit > 1
     if access.before == WHOLE_SCOPE and not has_dense_ranks:

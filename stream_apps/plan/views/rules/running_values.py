@@ -1,6 +1,9 @@
 """Continues running values from the preceding output row, so that a row at the end reads no history.
 
 sum(x) OVER (PARTITION BY k ORDER BY t)       becomes     the stored sum of the row before + the sum since that row
+
+The rule replaces a `Recompute` node, which would read all earlier rows, by a `RunningWindow`, whose SQL reads its own preceding
+output rows as ``__input1``. A carried column is a hidden column of that output with a running count, sum or extreme.
 """
 
 from dataclasses import replace
@@ -58,7 +61,7 @@ def list_carried_columns(node: RunningWindow, column: str) -> list[str]:
 
 
 def find_row_number(node: RunningWindow) -> str:
-    """Return the carried column that tells the last one of the preceding rows."""
+    """Return the carried column with the row number, by which the last of the preceding rows is found."""
     return next(column for column in node.select if column in list_carried_columns(node, column))
 
 
@@ -108,6 +111,7 @@ class _RunningPlanner:
         return f"FROM __input0 LEFT JOIN ({earlier}) ON {SCOPE} = earlier_scope"
 
     def _carry(self, call: Tree, merge: str) -> str:
+        """Add a carried column for a window function, and return its name. ``merge`` is a key of `_MERGES`."""
         [(column, own)] = self._builder.new_columns([self._source], [print_expression(call)], "FROM __input0").items()
         self.carried[column] = _MERGES[merge].format(earlier=f"{column}{EARLIER}", own=own)
         return column

@@ -2,6 +2,9 @@
 
 days → join ← days        becomes     days ─┬─ select → join
                                             └─ rename ───┘
+
+The translation gives each reader its own copy, with other generated column names. Two nodes have the same shape if they and their
+inputs are equal apart from these names.
 """
 
 from collections import Counter
@@ -15,7 +18,7 @@ from fluvial.stream_apps.plan.views.traversal import list_nodes
 
 
 def share_subplans(builder: Builder, tree: Node) -> Node:
-    """Return a plan in which repeated stateful nodes of an unpruned tree occur once."""
+    """Return a plan in which repeated stateful nodes occur once. ``tree`` is a plan without shared nodes or pruning."""
     sources = [node.traits.place for node in list_nodes(tree) if not node.inputs]
     if len(set(sources)) == len(sources):  # only a plan that reads something twice can repeat itself
         return tree

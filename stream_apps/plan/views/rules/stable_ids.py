@@ -5,6 +5,9 @@ LATERAL                                         by the outer row, and their own 
 median(x) … GROUP BY ROLLUP (a, b)              by their groups
 
 A single row needs no identity. It keeps its id when its values change, and so leaves no tombstone in Cassandra.
+
+The table above says which values become part of a row's id in each kind of node. A whole query is one that could not be divided
+into nodes, and is run again after each change.
 """
 
 from dataclasses import replace
@@ -16,7 +19,7 @@ from fluvial.stream_apps.plan.views.syntax import parse_query
 
 
 def identify_by_values(_builder: Builder, node: Node) -> Node:
-    """Replace a node of a pruned plan if it has several rows for one scope or outer row."""
+    """Set the ``identifying_columns`` of a node that has several rows for one scope or outer row, after pruning."""
     if isinstance(node, Recompute) and (columns := list_identifying_columns(node)):
         return replace(node, identifying_columns=columns)
     return node

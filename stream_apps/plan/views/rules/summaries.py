@@ -5,6 +5,11 @@ events → Total with extremes or doubles          becomes     events → Accumu
 events → any other Total that cannot fail        becomes     events → Reduce
 events → top                                     becomes     events → Leaders
 events → Exchange → top                          becomes     events → Leaders → Exchange → top
+
+A `Total` (counts, sums, extremes) and a top N normally store their input, in order to handle removed rows. The replacements store
+only their output: `Accumulate` is a total in compiled loops, `Reduce` is a total that runs SQL, and `Leaders` is a top N. That
+suffices if a removal can be subtracted, or if the input is events. Only an erasure removes events, and the node then reads them
+again from the table.
 """
 
 from collections.abc import Mapping
@@ -32,7 +37,7 @@ MOST_LEADERS = 1_000
 
 
 def summarize(builder: Builder, node: Node) -> Node:
-    """Return what replaces a node of a pruned plan, or that node."""
+    """Replace a total or a top N of a pruned plan by a node that stores no input, if possible."""
     if type(node) is Total:
         total = accumulate(builder, node.inputs[0], node.groups, node.partials)
         return node if total is None else replace(total, columns=node.columns, traits=node.traits)
@@ -79,7 +84,7 @@ def accumulate(
 def build_totals(
     builder: Builder, source: Node, groups: tuple[str, ...], partials: Mapping[str, Partial]
 ) -> Accumulate:
-    """Like `accumulate`, for totals that are known to need neither."""
+    """Return an `Accumulate` without any check. The caller knows that it needs neither DuckDB nor a copy of its input."""
     return Accumulate(
         kind="total",
         inputs=(source,),
@@ -95,7 +100,7 @@ def build_totals(
 
 
 def are_subtractable(builder: Builder, partials: Mapping[str, Partial]) -> bool:
-    """Return whether all are counts or exact sums."""
+    """Return whether all partial results are counts or exact sums, from which a removed row can be subtracted."""
     return all(one.function in ("count", "sum") and builder.types[name] != "DOUBLE" for name, one in partials.items())
 
 

@@ -1,6 +1,9 @@
 """Drops unused expressions that pruning keeps. DuckDB never computes them, so their errors must not cost a row.
 
 SELECT copy FROM (SELECT text::INT, unnest(copies) AS copy …)       becomes     SELECT unnest(copies) …
+
+Pruning removes the columns that no later node reads. It keeps all expressions of a map that multiplies rows, and all window
+nodes. A row for which one of these fails would become a dead letter.
 """
 
 import re
@@ -20,7 +23,10 @@ _TABLE_FUNCTION = re.compile(r'SELECT \* FROM [\w"]+\(')
 
 
 def prune_unused(builder: Builder, root: Node, outputs: Set[str]) -> Node:
-    """Like `prune_columns`. Dropping an expression can leave those of earlier nodes unused, so this repeats."""
+    """Prune a plan to the columns ``outputs``, and also drop the unused expressions that could fail.
+
+    Dropping an expression can leave those of earlier nodes unused, so this repeats until nothing changes.
+    """
     has_changed = True
 
     def simplify(node: Node) -> Node:
@@ -67,6 +73,7 @@ def _keep_only_unnesting(builder: Builder, node: Map, column: str) -> str:
 
 
 def _has_fallible_unused(builder: Builder, total: Total) -> bool:
+    """Return whether a total has an unused partial result that may fail, or whose argument may."""
     [source] = total.inputs
     used = [one for column, one in total.partials.items() if column in total.columns]
     unused = [one for one in total.partials.values() if one not in used]

@@ -2,6 +2,10 @@
 
 DISTINCT ON (k) … ORDER BY k, t DESC      is ordered by t, and reads only the first rows
 lag(x) OVER … → filter                    stores only the output that passes the filter
+
+`order_top_rows` and `filter_in_window` are these two rules. A node's scope has the columns of ``PARTITION BY``, and its position
+is the column by which it sorts the stored rows of a scope. The third rule, `put_off_merges`, tunes the node's stores, which are
+log-structured merge trees of sorted runs.
 """
 
 from dataclasses import replace
@@ -14,7 +18,7 @@ from fluvial.stream_apps.plan.views.windows import order_scope
 
 
 def order_top_rows(builder: Builder, node: Node) -> Node:
-    """Give a top N the position that follows the columns of its scope in its ``ORDER BY``."""
+    """Let a top N sort its rows by the first column of its ``ORDER BY`` that is not in its scope."""
     if type(node) is not Recompute or not node.rank_limit:
         return node
     [access] = node.accesses
@@ -48,7 +52,7 @@ def filter_in_window(builder: Builder, node: Node) -> Node:
 
 
 def put_off_merges(node: Node) -> Node:
-    """Spare a window over neighbouring events most merges: copying the events costs more than searching further runs."""
+    """Let a window function over neighbouring events merge its runs rarely. Copying costs more than searching more runs."""
     if type(node) is not Recompute or node.kind != "window" or node.inputs[0].traits.is_changing:
         return node
     [access] = node.accesses
