@@ -3,8 +3,7 @@
 A shipped application is a set of tables and views that is built into fluvial. `APPLICATIONS` has the names of the views of each.
 The setting ``worker.shipped`` chooses all, none or one of them, or is "auto". With "auto", a user with SQL and no pipelines gets
 the applications that are read, named in ``worker.pipelines``, or already deployed. Other users get all applications whose names
-they
-have not taken.
+they have not taken.
 """
 
 import logging
@@ -56,6 +55,7 @@ def _find_used_names(settings: Settings, declarations: Sequence[Declaration]) ->
 
 
 def _is_deployed(settings: Settings, application: str, has_subject: HasSubject) -> bool:
+    """Return whether the registry has the schemas of an application's result topics."""
     # Two views are checked, because a single subject could be left over from a user's view of that name.
     answers = [
         has_subject(settings.kafka.topic(f"fluvial.{name}") + "-value") for name in APPLICATIONS[application][:2]

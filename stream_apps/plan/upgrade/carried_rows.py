@@ -247,6 +247,7 @@ def group_rows(rows: str, carry: Carry, columns: Sequence[str], /) -> str:
 
 
 def _merge_values(carry: Carry, name: str) -> str:
+    """Return the SQL aggregate that merges one column over the carried and the new rows of a window or session."""
     value = _part(name)
     # Only a session can have several rows of the declared query.
     is_session = carry.shape == "sessions"

@@ -25,6 +25,7 @@ def trace_columns(select: str) -> dict[str, Tree]:
 
 
 def _trace_query(query: Tree, definitions: Mapping[str, Tree]) -> dict[str, Tree]:
+    """Return the expression of each column of a query. ``definitions`` has the visible ``WITH`` queries."""
     if query["type"] != "SELECT_NODE":
         return {}
     definitions = {**definitions, **{entry["key"]: entry["value"]["query_node"] for entry in query["cte_map"]["map"]}}

@@ -77,6 +77,7 @@ class ReleasedPlanner:
         return []
 
     def _plan_up_to_6(self, on_expiry: OnExpiry | None, variant: Variant | None = None) -> ReleasedPlan:
+        """Return the view with its plans up to version 6, from the cache if possible."""
         if (on_expiry, variant) not in self._plans_up_to_6:
             request = self._request.with_option(on_expiry)
             materialized = [other._plan_variant(variant) for other in self._materialized]
@@ -242,6 +243,7 @@ def _add_version_8(view: ReleasedPlan, tables: Sequence[SqlTable], scanned: Mapp
 
 
 def _may_be_reordered(view: PlannedView) -> bool:
+    """Return whether the rules of version 8 may change the nodes of a view."""
     if view.declared.on_expiry or any(map(freezes_matches, view.nodes)):
         return False
     stateful = (node for node in view.nodes if isinstance(node, Recompute))

@@ -114,6 +114,7 @@ class ReleasedPlan(PlannedView):
 
     @property
     def has_shared_shuffle(self) -> bool:
+        """Whether it uses the shuffle topic of all views, instead of one of its own."""
         return self.version >= 3
 
     @property
@@ -126,10 +127,12 @@ class ReleasedPlan(PlannedView):
 
     @cached_property
     def has_microsecond_ids(self) -> bool:
+        """Whether its published ids continue the order of its table below the millisecond. Never before version 6."""
         return self.version >= 6 and super().has_microsecond_ids
 
     @cached_property
     def id_key(self) -> tuple[str, ...] | None:
+        """The columns from which the ids of its published rows are derived. Always None before version 7."""
         return super().id_key if self.version >= 7 else None
 
     def _find_deciding_outputs(self) -> tuple[str, ...] | None:

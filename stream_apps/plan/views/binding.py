@@ -44,6 +44,8 @@ MAX_VALID_QUERIES = 1024
 
 
 class _BoundQuery(NamedTuple):
+    """A valid query, in which words for the clock have become calls, and its result columns."""
+
     select: str
     columns: tuple[SqlColumn, ...]
 
@@ -143,6 +145,7 @@ def _serialize_plan(cursor: Any, view: View) -> Tree:
 
 
 def _refuse(view: View, error: dict[str, Any]) -> NoReturn:
+    """Raise a `PipelineError` for an error of DuckDB's binder, with its location in the view and the best hint."""
     message = restore_names(error["error_message"])
     tokens = tokenize(view.select, view.location)
     location = view.location.at_byte(view.select, int(error.get("position", 0)))

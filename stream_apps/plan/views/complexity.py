@@ -117,6 +117,7 @@ class ComplexityChecker:
         return self._sizes[view.name]
 
     def _measure(self, view: View, tree: Tree, common_tables: Mapping[str, _Size]) -> _Size:
+        """Return the size of a part of a view, or refuse the view. ``common_tables`` has the sizes of its ``WITH`` queries."""
         for entry in tree.get("cte_map", {}).get("map", ()):
             common_tables = {**common_tables, entry["key"].lower(): self._measure(view, entry["value"], common_tables)}
         size = _Size(terms=int("class" in tree))

@@ -183,6 +183,7 @@ def _running_cost(view: PlannedView, access: Access) -> Cost:
 
 
 def _scope_cost(view: PlannedView, access: Access, inputs: tuple[Node, ...]) -> Cost:
+    """Return the cost of a change for a node that computes a part of a scope again."""
     same = _describe_scope(view, access)
     if access.head:
         position = view.describe_column(access.position or "")

@@ -226,6 +226,7 @@ def _links(condition: Tree, left: Node, right: Node) -> bool:
 
 
 def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relation:
+    """Plan both sides of a ``JOIN`` and then the join itself. The columns of ``USING`` appear once in the result."""
     builder = environment.builder
     if join["ref_type"] not in ("REGULAR", "CROSS", "NATURAL", "ASOF") or join["alias"]:
         raise NotDivisibleError(Obstacle.JOIN_TYPE)

@@ -81,6 +81,7 @@ class _HiddenColumnFinder(ScopedRewriter):
         self.hidden_columns: list[Tree] = []
 
     def replace_part(self, part: Tree, scope: Scope) -> Tree | None:
+        """If a part is a parameter of the macro, record the hidden columns of its argument. Nothing is replaced."""
         name = part["column_names"][0].lower() if part.get("class") == "COLUMN_REF" else ""
         if (
             name in self._arguments

@@ -152,6 +152,7 @@ class MacroExpander(ScopedRewriter):
             )
 
     def _expand_table(self, macro: Macro, table: Tree, scope: Scope) -> Tree:
+        """Return the call of a table macro as a subquery."""
         form, arguments = self._bind_arguments(macro, table["function"], table)
         query = _substitute(self._origins.parse(form.select, form.location), arguments, replace(scope, sources=()))
         subquery = without_origins(parse_query("FROM (SELECT 1)"))["from_table"]
@@ -159,6 +160,7 @@ class MacroExpander(ScopedRewriter):
         return dict(subquery | own_parts | {"subquery": {"node": query}})
 
     def _expand_expression(self, macro: Macro, call: Tree, scope: Scope) -> Tree:
+        """Return the body of a scalar macro with the arguments of a call, and with the call's ``OVER`` if it has one."""
         form, arguments = self._bind_arguments(macro, call, call)
         if _is_unordered_macro(call):
             body = without_origins(parse_query(form.select))["select_list"][0]

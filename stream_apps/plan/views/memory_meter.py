@@ -109,6 +109,7 @@ class _Meter:
     has_failed: bool = False
 
     def add(self, size: float, allocation: Allocation) -> None:
+        """Count a reserved size in bytes."""
         if allocation is Allocation.RESULT:
             self.result_bytes += size
         elif allocation is Allocation.CONSTANT:
@@ -119,6 +120,7 @@ class _Meter:
             self.value_bytes += size
 
     def check(self) -> None:
+        """Raise a `LimitExceededError` if the statement has exceeded a limit."""
         self.limits.check_result_bytes(self.result_bytes)
         if self.iterations > self.limits.iterations:
             raise LimitExceededError(f"its WITH RECURSIVE takes more than {self.limits.iterations:,} iterations")

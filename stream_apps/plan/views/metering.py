@@ -128,6 +128,7 @@ class _Rewriter:
     item: Tree | None = None
 
     def visit(self, tree: Any) -> Any:
+        """Return a copy of a syntax tree in which each call that can build a large value is metered."""
         if isinstance(tree, list):
             return list(map(self.visit, tree))
         if not isinstance(tree, dict):

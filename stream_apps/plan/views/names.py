@@ -163,6 +163,7 @@ class Namespace:
         ]
 
     def _resolve_part(self, part: Tree) -> Tree | None:
+        """Return the resolved form of one expression; None if only its children need resolving."""
         if grouped := self._resolve_grouped(part):
             return grouped
         match part["class"]:
@@ -196,6 +197,7 @@ class Namespace:
         return matches or (self.outer._find_qualified(names) if self.outer else [])
 
     def _look_up(self, names: Sequence[str]) -> Tree:
+        """Return the expression that a dotted name means: an alias, a column, or a member of a column."""
         matches = self._find_qualified(names)
         members = names[2:] if matches else names[1:]
         matches = matches or find_fields(self.fields, names[0])

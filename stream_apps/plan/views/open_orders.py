@@ -65,6 +65,7 @@ class _OrderChooser(ScopedRewriter):
         self._irrelevant = find_irrelevant_orders(root)
 
     def replace_part(self, part: Tree, scope: Scope) -> Tree | None:
+        """Return a ``PIVOT`` whose aggregates have an order; None for any other part."""
         if not part.get("aggregates"):
             return None
         pivot = self.rewrite_children(part, scope, {})
@@ -76,6 +77,7 @@ class _OrderChooser(ScopedRewriter):
         return pivot
 
     def finish_query(self, written: Tree, query: Tree, scope: Scope) -> Tree:
+        """Add an order to the open aggregates and the open limit of ``query``, which is the copy of ``written``."""
         needs_order = _has_open_limit(written) and id(written) not in self._irrelevant
         clauses = [name for name in _CLAUSES if name in query]
         written_clauses = [written[name] for name in clauses]

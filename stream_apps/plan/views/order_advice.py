@@ -78,6 +78,7 @@ def _is_stored(view: PlannedView, key: tuple[str, ...], order: list[SortKey]) ->
 
 
 def _advise(view: PlannedView, key: tuple[str, ...], order: Sequence[SortKey]) -> str:
+    """Return the options that give a table a key and an order, or what to select first if Cassandra cannot sort so."""
     types = dict(view.layout.columns)
     for item in order:
         if item.has_nulls_first:

@@ -276,7 +276,7 @@ class PlannedView:
         return tuple(dict.fromkeys([*(name for name in stored_names if name in key), *key]))
 
     def _find_deciding_outputs(self) -> tuple[str, ...] | None:
-        """Return the outputs that decide the task of a row together with its key, or None if its outputs do not tell."""
+        """Return the result columns that, with a row's key, decide its task; None if its columns do not tell the task."""
         traits = self.nodes[-1].traits
         if traits.partitioning is None:
             return () if traits.place != SHUFFLE and self.tables[traits.place].primary_key else None

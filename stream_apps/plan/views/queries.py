@@ -154,6 +154,7 @@ class QueryPlanner:
         return SelectPlanner(planner, outer, names).plan(planner._plan_set_operation(query, described))
 
     def _plan_set_operation(self, query: Tree, described: Described) -> Relation:
+        """Plan ``UNION``, ``EXCEPT`` or ``INTERSECT``, without its ``ORDER BY`` and ``LIMIT``."""
         builder = self.builder
         fields = tuple(Field(name, builder.new_column(kind, name)) for name, kind in described)
         columns = tuple(one.column for one in fields)

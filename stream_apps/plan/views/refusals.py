@@ -96,6 +96,7 @@ def _check_sample(part: Tree) -> Iterator[_Refusal]:
 
 
 def _check_source(part: Tree) -> Iterator[_Refusal]:
+    """Yield a refusal if a part of ``FROM`` is something that a view cannot read."""
     if part.get("type") == "SHOW_REF":
         yield part, "DESCRIBE, SHOW and SUMMARIZE read the catalog", "run them with `fluvial sql`"
     if part.get("at_clause"):
@@ -119,6 +120,7 @@ def _check_source(part: Tree) -> Iterator[_Refusal]:
 
 
 def _check_call(part: Tree) -> Iterator[_Refusal]:
+    """Yield a refusal if an expression is a parameter, or calls a function that depends on more than its arguments."""
     if part.get("class") == "PARAMETER":
         yield part, "a view has no parameters", "make the value a column, and filter when you read the view"
     function = part.get("function_name", "").lower()

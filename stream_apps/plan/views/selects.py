@@ -165,6 +165,7 @@ class SelectPlanner:
         return Relation(node, tuple(map(Field, self._names, outputs, strict=True)))
 
     def _resolve_groups(self, select: list[Tree], namespace: Namespace) -> list[Tree]:
+        """Return the resolved expressions of ``GROUP BY``. DuckDB's tree calls ``GROUP BY ALL`` "FORCE_AGGREGATES"."""
         if self._query["aggregate_handling"] != "FORCE_AGGREGATES":
             groups = self._query["group_expressions"]
             return [

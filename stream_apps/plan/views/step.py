@@ -119,6 +119,7 @@ class TableStep(Step):
         return digest_text(ascii((self.describe(), columns)))
 
     def describe(self) -> dict[str, str]:
+        """Return the description of the table: its digest, its record key, its rules and its constraints."""
         table = self.table
         record_key = f"({', '.join(list_record_key_columns(table))})"
         parts = {DIGEST: self.digest, "record key": record_key, **_describe_rules(table)}
@@ -144,6 +145,7 @@ class ViewStep(Step):
 
     @property
     def source(self) -> str | None:
+        """The name of the step that stores its table; None on the shuffle topic."""
         return None if self.place == SHUFFLE else TABLE_PREFIX + self.place
 
     @property
@@ -155,6 +157,7 @@ class ViewStep(Step):
         return self.view.declared.lag_ms
 
     def choose_operator(self) -> str:
+        """Return the name of the class to run. A released plan with a shuffle topic of its own needs another one."""
         return (
             self.operator
             if self.view.has_shared_shuffle

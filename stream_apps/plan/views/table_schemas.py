@@ -140,6 +140,7 @@ def _parse_type(column: SqlColumn) -> SqlType:
 
 
 def _as_field(table: SqlTable, column: SqlColumn) -> dict[str, Any]:
+    """Return the Avro field of a column, with its SQL type, its default, and its previous names as aliases."""
     avro_type = _parse_type(column).as_avro(*(f"{NAMESPACE}.{table.name}.{name}_type" for name in column.names))
     if column.name == find_event_time(table):
         avro_type["logicalType"] = avro_type["logicalType"].replace("micros", "millis")

@@ -186,6 +186,7 @@ def _print_hold(call: SeriesCall, windows: Windows, table: str) -> str:
 
 
 def _print_resample(call: SeriesCall, windows: Windows, table: str) -> str:
+    """Return the query of ``resample``, which holds the last value or interpolates linearly."""
     readings = _print_readings(call, table, "", f"{call.print('value')}::DOUBLE")
     value = "_ts_value"
     if call.print("method").lower() == "('linear')":

@@ -111,6 +111,7 @@ def _divide_wide_sum(builder: Builder, call: Tree) -> Tree:
 def _aggregate_early(
     builder: Builder, path: EventPath, key: Sequence[str], calls: Sequence[Tree]
 ) -> tuple[Node, list[Tree]]:
+    """Total the events of a path, and plan its nodes again over the totals. Return the last one, and a formula per call."""
     values = EventValues(builder, path.events)
     steps = path.follow(values)
     groups = {column: print_expression(values.rewrite_key(values.expand(reference(column)))) for column in key}

@@ -57,6 +57,7 @@ def compact_existence(builder: Builder, plan: Correlated) -> Correlated:
 
 
 def _aggregate_events(values: EventValues, path: EventPath, plan: Correlated) -> Correlated:
+    """Return a subquery whose aggregates are computed from totals of the events."""
     steps = path.follow(values)
     conditions = [values.rewrite_condition(values.expand(condition)) for condition in plan.conditions]
     totals = EarlyTotals(values)
@@ -79,6 +80,7 @@ def _aggregate_events(values: EventValues, path: EventPath, plan: Correlated) ->
 
 
 def _limit_events(values: EventValues, path: EventPath, plan: Correlated) -> Correlated:
+    """Return a subquery with a constant ``LIMIT`` whose input has only the first events of each key."""
     query = plan.query
     modifiers = {modifier["type"]: modifier for modifier in query["modifiers"]}
     limit = modifiers.get("LIMIT_MODIFIER")

@@ -118,6 +118,7 @@ def _list_open_sides(node: Node) -> tuple[int, ...]:
 
 
 def _follow_step(values: EventValues, node: Node, side: int) -> Replan:
+    """Record what one step needs of the events, and return the function that plans it over summaries."""
     if isinstance(node, Join):
         return _follow_join(values, node, side)
     if isinstance(node, Map) and not node.multiplies:

@@ -36,6 +36,7 @@ def drop_unused_items(root: Node, outputs: Set[str]) -> Node:
 
 
 def _drop_items(used_columns: Set[str], node: Node) -> Node:
+    """Remove the unused items from the SQL of a node that runs a lateral subquery. Other nodes stay as they are."""
     if not isinstance(node, Recompute) or node.kind != "subquery" or node.clauses == "FROM __input0":
         return node
     statement = parse_query(f"SELECT 1 {node.clauses}")

@@ -104,6 +104,7 @@ class Completeness:
         return punctual.get(view.output_by_name[incomplete.column], UNLIMITED) < 1000 * incomplete.before_ms
 
     def _follow_frozen(self, part: PlannedView, node: Recompute, time: int | None) -> Bounds | None:
+        """Return the bounds of a node whose frozen state is complete from ``time`` on, or wholly if that is None."""
         if time is None:
             return None
         events = Frontiers(part, self._horizons, self._clock_ms).bounds[node.inputs[0]]
@@ -113,6 +114,7 @@ class Completeness:
         return next(({column: time} for column in columns if column in events or _is_bucket(node, column)), {})
 
     def _follow(self, part: PlannedView, node: Node) -> Bounds | None:
+        """Return the bounds of a node's complete rows from those of its inputs; None if all its rows are complete."""
         if isinstance(node, Scan):
             return bound_event_time(part, node, self._horizons) if node.table in self._horizons else None
         if isinstance(node, ViewScan):

@@ -72,6 +72,8 @@ class LackingColumns:
         self.by_name: Lacks = {name: last[output] for name, output in part.output_by_name.items() if output in last}
 
     def _follow(self, node: Node, inputs: Lacks) -> Lacks:
+        """Return what the columns of a node lack: all that their expressions, or the conditions that select its rows, read."""
+
         def read(*texts: str) -> Lack | None:
             return combine_lacks(inputs[column] for column in columns_in(*texts) if column in inputs)
 

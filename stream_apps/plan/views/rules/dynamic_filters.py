@@ -76,6 +76,7 @@ def filter_dynamically(builder: Builder, node: Node) -> Node:
 
 
 def _replace_subqueries(builder: Builder, node: Map) -> Node | None:
+    """Replace a filter and the uncorrelated scalar subqueries before it; None if the rule does not apply."""
     needed_later = {*node.columns, *columns_in(*node.computed.values())}
     [rows] = node.inputs
     subqueries: dict[str, Recompute] = {}

@@ -67,6 +67,7 @@ def _is_summary(node: Node) -> bool:
 
 
 def _plan_filter(builder: Builder, join: DeltaJoin, rows_side: int) -> Node | None:
+    """Return the `KeyedFilter` that replaces a join, whose input ``rows_side`` has the rows; None if none can."""
     rows = join.inputs[rows_side]
     totals = join.inputs[1 - rows_side]
     row_key = join.accesses[rows_side].scope
