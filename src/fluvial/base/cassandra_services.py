@@ -1,4 +1,7 @@
-"""Recognises managed services by their addresses. It does without the driver, which is slow to import."""
+"""Recognises by their addresses the managed Cassandra services that fluvial cannot use.
+
+The module is outside the package `cassandra`, because that imports the driver, which is slow.
+"""
 
 import re
 

@@ -1,6 +1,7 @@
 """What a process knows if it is one of several that ``--processes`` or ``--serve`` has started.
 
-Its standard input is a socket to its supervisor. Like its environment, that stays when it executes its command again.
+The process that has started it is its supervisor. An environment variable has its number and the number of processes, and its
+standard input is a socket to the supervisor. Both are kept when the process restarts itself by executing its command again.
 """
 
 import os

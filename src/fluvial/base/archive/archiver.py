@@ -1,4 +1,10 @@
-"""Archiving topics as Parquet files: from the end of the archive to the end of the log, or continuously."""
+"""The archiver, which copies topics into Parquet files: from the end of the archive to the end of the log, or continuously.
+
+It has one `PartitionWriter` for each partition, and decides when a file is finished. Several archivers can share a topic, each
+with its own range of partitions. It leaves out erased records, and the outdated ones: replaced rows of result topics that an
+erasure has listed. A gap is a range of offsets that Kafka has deleted before they were archived. It stops the archiver unless the
+user accepts it with ``--from-available``.
+"""
 
 import asyncio
 import io
@@ -32,8 +38,8 @@ from fluvial.settings import KafkaSettings
 def show_new_columns(storage: ArchiveStorage, topic: str, schema: pa.Schema, own: range = EVERY_PARTITION) -> None:
     """Make all columns of ``schema`` visible to readers of the archived events, if older files lack some.
 
-    Without this, pyarrow, pandas and DuckDB omit these columns silently. It is the task of the archiver whose ``own``
-    partitions include the first file.
+    pyarrow, pandas and DuckDB take the columns from the first file, and omit others silently. So an empty file with all columns
+    is put before it. Only the archiver whose ``own`` partitions include the first file does that.
     """
     partitions = sorted(archived_partitions(storage, topic), key=str)
     if not partitions or partitions[0] not in own:
@@ -53,7 +59,7 @@ def show_new_columns(storage: ArchiveStorage, topic: str, schema: pa.Schema, own
 
 
 def selected_partitions(counts: Mapping[str, int], partitions: range) -> list[PartitionId]:
-    """Return the partitions in a range, of topics with these partition counts.
+    """Return the (topic, partition) pairs whose partition is in a range, given the number of partitions of each topic.
 
     Raises:
         ArchiveError: there are none.
@@ -66,7 +72,7 @@ def selected_partitions(counts: Mapping[str, int], partitions: range) -> list[Pa
     return selected
 
 
-# Adds the finished files of a topic to a catalogue.
+# Adds the finished files of a topic to a catalogue, such as that of Apache Iceberg.
 RegisterFiles = Callable[[ArchiveStorage, str], object]
 
 POLL_SECONDS = 0.25
@@ -123,8 +129,9 @@ class Archiver:
     ) -> None:
         """Create an archiver, without connecting.
 
-        ``rows`` are conversions by topic; the default is raw records. ``register`` is called in a thread when a topic has
-        new files, and once at the start. An archive in microseconds is continued in them, whatever ``time_unit`` is.
+        ``rows`` says by topic how records become rows; the default is raw records. ``from_available`` has the accepted gaps.
+        ``register`` is called in a thread when a topic has new files, and once at the start. An archive whose times are in
+        microseconds keeps that unit, whatever ``time_unit`` is.
         """
         self._kafka = kafka
         self._partitions = partitions

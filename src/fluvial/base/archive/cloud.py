@@ -1,4 +1,7 @@
-"""Object stores for archives: S3, Google Cloud Storage and Azure Blob Storage, through the package ``obstore``."""
+"""Object stores for archives: S3, Google Cloud Storage and Azure Blob Storage, through the package ``obstore``.
+
+The credentials, the region and the endpoint come from a profile: the environment variables that apply to the URL.
+"""
 
 import html
 import os
@@ -41,7 +44,7 @@ _environment_lock = Lock()
 
 
 class CloudClient:
-    """An `ObjectClient` of a bucket's folder."""
+    """Lists, reads and writes the objects below a URL (an `ObjectClient`). Paths are relative, and failures raise OSError."""
 
     def __init__(self, url: str, profile: StoreProfile | None = None) -> None:
         """Create the client without connecting. By default, it has the profile of ``url``.
@@ -52,7 +55,8 @@ class CloudClient:
         self._url = url
         self._profile = profile or choose_profile(url)
         self._stores: dict[tuple[int, bool], Any] = {}
-        # Object Lock requires checksums, but some compatible servers reject them. So those get them only on demand.
+        # Object Lock requires checksums, but some compatible servers reject them. A custom endpoint only gets them once it has
+        # asked for one.
         has_endpoint = any(name.startswith("AWS_ENDPOINT") for name in self._profile.variables)
         self._sends_checksums = url.startswith("s3:") and not has_endpoint
         FOUND_SECRETS.update(self._profile.secrets)

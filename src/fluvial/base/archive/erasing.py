@@ -1,4 +1,8 @@
-"""Removing records from an archive, by rewriting the files that contain them, and keeping them out of new files."""
+"""Removing records from an archive, by rewriting the files that contain them, and keeping them out of new files.
+
+`fluvial erase` rewrites the files. The archiver uses `OutdatedFilter` for outdated records: the records of a result topic that
+newer ones have replaced, and that an erasure has listed although Kafka still has them.
+"""
 
 from collections.abc import Callable, Iterable
 
@@ -47,7 +51,7 @@ def erase_archived(place: Place, topic: str, select: SelectRows) -> int:
 
 
 def erase_from_file(file: ArchiveFile, topic: str, partition: int, select: SelectRows) -> int:
-    """Do the same for one of the `locked_files`."""
+    """Remove the selected records from one file, and return their number. The caller has locked its partition."""
     if count := _count(file, topic, partition, select):
         rewrite_file(file, topic, partition, lambda rows: rows.filter(pa.array(~select(rows))))
     return count
@@ -56,8 +60,8 @@ def erase_from_file(file: ArchiveFile, topic: str, partition: int, select: Selec
 class OutdatedFilter:
     """Keeps outdated records out of an archive. Blocking; one thread at a time may use it for each partition.
 
-    A deletion stays if the archive has its record key, because the erasure did not rewrite this archive. It reveals nothing new
-    there, and without it, its row would stay valid.
+    An outdated record that deletes a row is still archived if the archive already has its record key, as it does if the erasure
+    has not rewritten this archive. The record reveals nothing new there, and without it, the archived row would seem to exist.
     """
 
     def __init__(self, storage: ArchiveStorage, outdated: OffsetBitmaps) -> None:

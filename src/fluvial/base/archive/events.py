@@ -1,4 +1,8 @@
-"""Events of a topic as typed columns, for analysis: the rows of ``fluvial archive --decoded`` and ``--results``."""
+"""Events of a topic as typed columns, for analysis: the rows of ``fluvial archive --decoded`` and ``--results``.
+
+The archiver calls a `RowFormat` from this module to decode the Avro records of each batch into Arrow columns. A table's fields
+get the types of its SQL columns, and other fields get a type that follows from their Avro type.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -55,8 +59,8 @@ def event_row_format(schema: dict[str, Any], schemas: SchemaSource) -> RowFormat
     """Return the conversion of Avro records to rows: offset, timestamp, record_key, the fields, decode_error.
 
     A record that cannot be decoded becomes a row without fields, with the reason in ``decode_error``. Records without a value
-    are omitted. In the result topic of a view, a deletion has `DELETED`. If the registry does not answer, the conversion raises
-    `RegistryUnavailableError`.
+    are omitted. In the result topic of a view, the boolean column `DELETED` marks the records that delete a row. If the registry
+    does not answer, the conversion raises `RegistryUnavailableError`.
     """
     decoder = Decoder(schema, schemas)
     table = TableRules.of(schema)
@@ -107,7 +111,7 @@ def result_row_format(schema: dict[str, Any], schemas: SchemaSource) -> RowForma
 
 
 def column_name(field: str) -> str:
-    """Return the column of a field. One with the name of a record column gets a prefix."""
+    """Return the name of a field's column. A name that the archive uses for its own columns gets the prefix ``event_``."""
     return f"event_{field}" if field in RESERVED else field
 
 

@@ -1,8 +1,8 @@
 """Apache Iceberg tables of archived topics, through the package ``pyiceberg``.
 
-A table refers to the archive's own files. It also has the offset where its files of each partition end, which changes in the
-same commit that adds files. So each file is added once, whatever dies or runs twice, and also if another program has merged
-files of the table.
+The archiver adds its finished files to these tables, without copying them. A table's properties have the offset at which its
+files of each partition end, which changes in the same commit that adds files. So each file is added once, even if an archiver
+dies or runs twice, or another program has merged files of the table.
 """
 
 import logging
@@ -66,7 +66,8 @@ class IcebergTables:
         """Add the finished files of a topic that its table does not have yet, in one commit. Return their number.
 
         Raises:
-            ArchiveError: the table is of another archive, a file has times in milliseconds, or the catalogue does not answer.
+            ArchiveError: the table belongs to another archive, a file has times in milliseconds, or the catalogue does not
+                answer.
         """
         with self._errors():
             for _ in range(TRIES - 1):

@@ -1,4 +1,8 @@
-"""Archives in a folder of a local file system."""
+"""Archives in a folder of a local file system: the `ArchiveStorage` that uses file locks and atomic renames.
+
+A file is written under a hidden name (`begin`), and then renamed to ``<first offset>-<next offset>-<CRC-32>.parquet`` in
+``topic=T/partition=N/log_date=D/`` (`publish`).
+"""
 
 import fcntl
 import os
@@ -25,8 +29,8 @@ from fluvial.base.archive.storage import (
 )
 from fluvial.base.formats.columnar.records import EVERY_PARTITION
 
-# An empty file with this prefix and the name of another one (without suffix): that file is replaced by one with the same
-# offsets.
+# While a file is being replaced, an empty marker file has this prefix and the old file's name without its suffix.
+# Listings leave out the old file as soon as another one has the same offsets.
 REPLACED_PREFIX = ".replaced-"
 
 
@@ -135,7 +139,7 @@ class LocalStorage:
         Path(data.name).unlink(missing_ok=True)
 
     def first_date(self, topic: str, partition: int, date: str) -> str:
-        """Return ``date``: the lock excludes other archivers."""
+        """Return the date folder of a partition's first file: always ``date``, because the lock excludes other archivers."""
         return date
 
     def publish(self, data: IO[bytes], topic: str, partition: int, date: str, extent: Extent) -> ArchiveFile:

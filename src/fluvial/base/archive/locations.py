@@ -25,13 +25,16 @@ def storage_at(location: str | Path | ArchiveStorage) -> ArchiveStorage:
 
 
 def file_client_at(location: str, folder: str = "") -> FileClient:
-    """Return the client of a directory or URL; otherwise like `storage_at`. With ``folder``, it has the profile of that."""
+    """Return the client for the files below a directory or URL, without connecting. It raises the errors of `storage_at`.
+
+    With ``folder``, it uses the profile (the credentials) of that subfolder instead of the profile of ``location``.
+    """
     url = object_url(location)
     return _open_client(url, f"{url}/{folder}") if url else DirectoryClient(local_path(location).absolute())
 
 
 def open_file_client(clients: Clients, location: str, folder: str = "") -> FileClient:
-    """Return what `file_client_at` does, or its substitute."""
+    """Return the client for the files below a directory or URL, or the substitute that ``clients`` has for tests."""
     return (clients.file_client or file_client_at)(location, folder)
 
 

@@ -1,8 +1,10 @@
 """Archives in storage that is reached over HTTP: object stores (`cloud`) and HDFS (`webhdfs`).
 
-It has no locks, but can refuse to replace a file. The name of a file is therefore the offset where it continues the archive, so
-that of two archivers only one can write the next file: ``topic=T/partition=N/log_date=D/<follows>.parquet``. Its offsets and
-its CRC-32 are in metadata of the file.
+The module also defines the interfaces of their clients. `FileClient` is the part that the files of tables and views use too.
+
+Such storage has no locks, but can refuse to replace a file. So a file is named after the offset at which the archive ended before
+it, and of two archivers only one can write the next file: ``topic=T/partition=N/log_date=D/<follows>.parquet``. The file's
+metadata has its `Extent`: the offsets that it covers, its CRC-32 and its latest timestamp.
 """
 
 import contextlib
@@ -30,7 +32,7 @@ from fluvial.base.archive.storage import (
 from fluvial.base.formats.columnar.records import EVERY_PARTITION
 
 _NAME = re.compile(r"\d{20}\.parquet")
-# The date of a partition's first file, which later archivers must use for that file.
+# The name of a file with the date of a partition's first file, which later archivers must use for that file.
 FIRST_DATE = "_first-date"
 REQUESTS = 16
 

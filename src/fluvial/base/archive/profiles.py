@@ -5,7 +5,8 @@ A *profile* is a named set of such variables, which replaces the standard ones f
     FLUVIAL_STORE_BACKUP__URL=s3://backups
     FLUVIAL_STORE_BACKUP__AWS_REGION=eu-west-1
 
-It inherits nothing but credentials, and those only if it has none. Keys are never passed on to another server or account.
+A profile inherits only credentials from the standard variables, and only if it has no keys or tokens of its own. Keys are never
+passed on to another server or account.
 """
 
 import os
@@ -41,7 +42,7 @@ class StoreProfile:
     """The variables for the URLs below ``url``. ``name`` is empty for the standard variables.
 
     Attributes:
-        own: those of the profile, by their standard names.
+        own: the variables that the profile sets, by their standard names.
         inherited: the standard variables that apply too.
     """
 

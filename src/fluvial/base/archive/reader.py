@@ -46,10 +46,11 @@ __all__ = [
 
 TimeUnit = Literal["ms", "us"]
 RECORDS, EVENTS, RESULTS = "records", "events", "results"
-# The first file of a partition does not follow another one.
+# The `Footer.follows` of a partition's first file.
 NOTHING = -1
 _PREFIX = "fluvial."
 
+# An archive: its path or URL, or its opened storage.
 Place = str | Path | ArchiveStorage
 
 
@@ -90,8 +91,9 @@ class Footer:
     """The metadata in a file.
 
     ``content`` is `RECORDS`, `EVENTS` (decoded) or `RESULTS` (of a view). ``follows`` is the end of the archive when the file
-    was started: its own ``first``, less if a gap was accepted, `NOTHING` for the first file. ``topic_id`` is Kafka's id, which
-    differs if a topic is recreated; empty if the brokers have none.
+    was started: its own ``first``, less if a gap was accepted, `NOTHING` for the first file. A gap is a range of offsets that
+    Kafka had deleted before they were archived. ``topic_id`` is Kafka's id, which differs if a topic is recreated; empty if the
+    brokers have none.
     """
 
     content: str
@@ -187,7 +189,7 @@ def _footer(parquet: pq.ParquetFile, file: ArchiveFile, topic: str, partition: i
 
 
 def check_chain(files: list[ArchiveFile], topic: str, partition: int) -> list[tuple[int, int]]:
-    """Return the gaps that were accepted when the archive was written, as (first missing offset, first offset after them).
+    """Check that each file continues the previous one. Return the accepted gaps, as (first missing offset, end of the gap).
 
     Raises:
         ArchiveError: a file is missing between two others.

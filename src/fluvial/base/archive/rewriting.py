@@ -1,4 +1,7 @@
-"""Replacing the files of an archive by ones with changed rows. The offsets that each file covers stay the same."""
+"""Replacing the files of an archive by ones with changed rows. The offsets that each file covers stay the same.
+
+Erasures use it to remove records, and the conversion for Iceberg to change the unit of times.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,8 +1,11 @@
 """The interface of an archive's storage, and the names of its folders and files.
 
 The folders follow Hive's convention, so Spark, Hive, Trino, DuckDB and pyarrow see ``topic``, ``partition`` and ``log_date``
-as columns: ``topic=T/partition=N/log_date=YYYY-MM-DD/…``. Archives of earlier versions have no date folders, and continue
+as columns: ``topic=T/partition=N/log_date=YYYY-MM-DD/…``. An archive that was begun without date folders continues
 without them.
+
+A local folder (`local`) and object stores (`objects`) implement the interface. A writer gets a hidden file from `begin`, fills
+it, and makes it visible with `publish`. A gap is a range of offsets that Kafka had deleted before they were archived.
 """
 
 import re
@@ -16,7 +19,7 @@ from fluvial.errors import FluvialError
 
 SUFFIX = ".parquet"
 # Readers of Parquet folders ignore names that start with a dot or an underscore.
-# A file without rows, which sorts before all others of its folder.
+# A file without rows, which sorts before all others of its folder, so that readers take the list of columns from it.
 SCHEMA_FILE = "0-schema.parquet"
 UNFINISHED_PREFIX = ".unfinished-"
 _NAME = re.compile(r"(\d{20})-(\d{20})-([0-9a-f]{8})\.parquet")
@@ -47,9 +50,9 @@ class Extent:
 class ArchiveFile:
     """A finished file and the offsets that it covers: ``first`` ≤ offset < ``next``; ``crc`` covers all its bytes.
 
-    ``location`` is its path or URL. ``date`` is that of its folder, empty in archives without date folders. ``local`` is the
-    path of its bytes, None if they are in an object store. ``latest`` is the latest timestamp of a record (epoch ms), None if it
-    is only in the file.
+    ``location`` is its path or URL. ``date`` is the date of its folder, empty in archives without date folders. ``local`` is the
+    path of its bytes, None if they are in an object store. ``latest`` is the latest timestamp of a record (epoch ms), None if
+    only reading the file would tell.
     """
 
     storage: "ArchiveStorage" = field(repr=False, compare=False)

@@ -29,7 +29,7 @@ HTTP_PORT = 9870
 ATTRIBUTE = "user.fluvial"
 READ_BYTES = 8 << 20
 TIMEOUT = httpx.Timeout(60, connect=10)
-# Another NameNode takes over within a minute.
+# The pauses between attempts. They add up to about a minute, within which another NameNode takes over.
 RETRY_SECONDS = (0.1, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 20.0)
 TEMPORARY = ("StandbyException", "RetriableException", "SafeModeException")
 

@@ -1,6 +1,8 @@
 """Writing a partition's archive: complete files, one after the other, without a gap or an overlap.
 
-Rows are raw records or, for analysis, events as typed columns.
+The archiver has one `PartitionWriter` for each partition. Rows are raw records or, for analysis, events as typed columns; a
+`RowFormat` converts them. They wait in memory until they fill a Parquet row group. A file is finished, and becomes visible, when
+it is large enough, when the day of its records ends, or when the archiver asks for that.
 """
 
 import contextlib
@@ -84,8 +86,9 @@ class _OpenFile:
 class RowFormat:
     """Converts records to rows of ``schema``, whose first columns are ``offset`` and ``timestamp``.
 
-    ``make`` gets the records, and a mask of those whose timestamp the broker has set. ``content`` is `RECORDS`, `EVENTS`
-    or `RESULTS`; ``repeated`` has the columns (as Parquet names them) whose values repeat.
+    ``make`` gets the records, and a mask of those whose timestamp the broker has set. ``content`` is `RECORDS` (raw),
+    `EVENTS` (decoded) or `RESULTS` (rows of a view). ``repeated`` has the columns, as Parquet names them, whose values repeat.
+    They get a dictionary encoding.
     """
 
     content: str
@@ -105,7 +108,7 @@ RAW = RowFormat(RECORDS, RECORD, to_arrow, ("key", "timestamp_type", "headers.li
 def parquet_writer(
     file: ChecksummedFile, content: str, schema: pa.Schema, repeated: Sequence[str] | None
 ) -> pq.ParquetWriter:
-    """Return a writer for an archive file. ``repeated`` None: the values of any column may repeat; see also `RowFormat`."""
+    """Return a writer for an archive file. The ``repeated`` columns get a dictionary encoding; None means all columns."""
     raw = content == RECORDS
     return pq.ParquetWriter(
         pa.PythonFile(file, "w"),
@@ -113,7 +116,8 @@ def parquet_writer(
         compression="zstd",
         compression_level=1,
         use_dictionary=True if repeated is None else list(repeated),
-        # Small, but Spark before 3.3 cannot read it. Events are for analysis, so all their columns have statistics too.
+        # This encoding is small, but Spark before 3.3 cannot read it. Events are for analysis, so all their columns have
+        # statistics too.
         column_encoding={"offset": "DELTA_BINARY_PACKED", "timestamp": "DELTA_BINARY_PACKED"} if raw else None,
         write_statistics=["offset", "timestamp"] if raw else True,
         write_page_checksum=True,
@@ -144,7 +148,7 @@ class PartitionWriter:
         of a file before compression.
 
         Raises:
-            ArchiveError: files are missing, the last one is damaged, or they are of another topic with the same name.
+            ArchiveError: files are missing, the last one is damaged, or they belong to another topic with the same name.
         """
         self.topic = topic
         self.partition = partition
@@ -181,7 +185,7 @@ class PartitionWriter:
         self._storage.remove_unfinished(topic, partition)
 
     def begin(self, offset: int) -> None:
-        """Set the offset of the first records: the log's first one, or the one after an accepted gap."""
+        """Set the offset of the first records: the log's first one, or the one after deleted records that the user skips."""
         self.next_offset = offset
 
     def write(self, records: RecordColumns, log_append: Mask) -> list[ArchiveFile]:

@@ -62,7 +62,7 @@ PROTOCOL_VERSION, OLDER_PROTOCOL_VERSION = 5, 4
 
 Purpose = Literal["read", "write"]
 
-# Statements differ by table, columns and order.
+# The size of a session's cache of prepared statements, which differ by table, columns and order.
 MAX_PREPARED = 500
 
 _lock = Lock()
@@ -195,7 +195,7 @@ def close(session: Any) -> None:
 
 @contextmanager
 def connected(settings: CassandraSettings, purpose: Purpose, *, keyspace: str | None = None) -> Iterator[Any]:
-    """Connect for a ``with`` block; see `connect`."""
+    """Provide a session from `connect` for a ``with`` block, and close it afterwards."""
     session = connect(settings, purpose, keyspace=keyspace)
     try:
         yield session
@@ -342,5 +342,5 @@ def _find_table(session: Any, statement: Any) -> Any:
         return None
     keyspace, name, *_ = columns[0]
     tables = getattr(session.cluster.metadata.keyspaces.get(keyspace), "tables", None)
-    # The tables of other keyspaces would be loaded: see `limit_schema`.
+    # The tables of other keyspaces are a lazy mapping instead of a dict. Looking into it would load the whole schema.
     return tables.get(name) if isinstance(tables, dict) else None

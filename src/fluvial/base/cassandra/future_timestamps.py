@@ -1,7 +1,8 @@
 """Refuses generations whose rows ScyllaDB would reject.
 
-A version is a write timestamp in microseconds, in which each generation takes 204 days. By default, ScyllaDB rejects one that is
-more than three days ahead. In 2027, that begins at about generation 102. Cassandra has no such limit.
+The version of a row, made of its generation and its offset, is stored as its write timestamp. Read as microseconds, each
+generation adds 204 days. By default, ScyllaDB rejects a timestamp that is more than three days ahead. In 2027, that begins at
+about generation 102. Cassandra has no such limit.
 """
 
 from fluvial.base.cassandra import DRIVER_ERRORS, CassandraError, connected
@@ -9,7 +10,7 @@ from fluvial.base.formats.row_versions import generation_of
 from fluvial.errors import SettingsError
 from fluvial.settings import CassandraSettings
 
-# From the message with which it rejects a write.
+# A part of the message with which ScyllaDB rejects such a write.
 FUTURE_TIMESTAMP = "days into the future"
 FUTURE_TIMESTAMP_HINT = "set `restrict_future_timestamp: false` on all nodes of ScyllaDB"
 
@@ -18,7 +19,9 @@ _QUERY = "SELECT value FROM system.config WHERE name = 'restrict_future_timestam
 
 
 def require_writable_generation(cassandra: CassandraSettings, generation: int, subject: str) -> None:
-    """Check a generation before any row gets it. ``subject`` names what would have it. It only connects for a high one.
+    """Check a generation before any row gets it. Only a generation that is too far ahead needs a query of the server.
+
+    ``subject`` says in the error what would get the generation.
 
     Raises:
         SettingsError: the server is known to reject its rows or deletions.
@@ -33,7 +36,10 @@ def require_writable_generation(cassandra: CassandraSettings, generation: int, s
 
 
 def _restricts_timestamps(cassandra: CassandraSettings) -> bool:
-    """Cassandra lacks that table. If the answer is unknown, a sink still stops at the first rejected row."""
+    """Return whether the server is known to reject future timestamps. Only ScyllaDB has the queried table.
+
+    If the answer is unknown, a sink still stops at the first rejected row.
+    """
     try:
         with connected(cassandra, "read") as session:
             return any(row.value == "true" for row in session.execute(_QUERY))

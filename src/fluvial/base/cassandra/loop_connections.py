@@ -3,8 +3,9 @@
 The driver serves its own connections in a thread. Waking that thread and being woken by it costs more than the read itself,
 and a small response would wait there behind the pages of scans.
 
-A request is sent once, to the first node of the driver's plan. Anything but rows within `ANSWER_SECONDS` leaves it to the
-session, with its retries and its other nodes. tests/contract/test_loop_connections.py verifies the private parts.
+Lookups by key use these connections. A request is sent once, to the node that the driver would try first. Unless that answers
+with rows within `ANSWER_SECONDS`, the caller repeats the request through the session, with its retries and its other nodes.
+tests/contract/test_loop_connections.py verifies the private parts of the driver that are used here.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ log = logging.getLogger(__name__)
 
 ANSWER_SECONDS = 0.5
 HANDSHAKE_SECONDS = 5.0
-# A node gets a new connection at most so often.
+# A node gets a new connection at most once in this time.
 RECONNECT_SECONDS = 5.0
 _RECEIVED_BYTES = 64 << 10
 
@@ -145,7 +146,7 @@ class LoopConnections:
         def open_socket() -> _LoopConnection:
             options = cluster._make_connection_kwargs(endpoint, {"connect_timeout": HANDSHAKE_SECONDS})
             connection = _LoopConnection(loop, endpoint, **options)
-            # From here, so that `close` finds it even if this task is cancelled.
+            # It is registered in this thread, so that `close` finds it even if this task is cancelled.
             if replaced := self._connections.get(endpoint):
                 _close_from_any_thread(replaced)
             self._connections[endpoint] = connection

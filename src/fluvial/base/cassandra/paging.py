@@ -1,5 +1,7 @@
 """Makes speculative executions safe for results with several pages.
 
+In a speculative execution, the driver sends a slow request to further nodes, and takes the first response.
+
 The driver uses one future for all pages, and takes any response as the answer for the current page. If a slow page was requested
 from three nodes, the two late responses would repeat its rows, and then the rows of all following pages.
 """
@@ -24,7 +26,7 @@ class _PagedFuture(ResponseFuture):  # type: ignore[misc]
         return getattr(self.message, "paging_state", None)
 
     def _take_response(self, page: bytes | None, host: Any, connection: Any, pool: Any, response: Any) -> None:
-        # In this order, because the reader's thread turns to the next page before it clears the event.
+        # The event is tested first, because the reader's thread turns to the next page before it clears the event.
         if not self._event.is_set() and page is self._requested_page:
             super()._set_result(host, connection, pool, response)
         elif pool:
@@ -39,5 +41,8 @@ class _PagedSession(Session):  # type: ignore[misc]
 
 
 def ignore_late_responses(session: Any) -> None:
-    """Let each further result of a session have each page once. The driver has no option for the classes that it creates."""
+    """Make the session's later results ignore repeated responses for a page.
+
+    It changes the class of the session, because the driver has no option for the classes that it creates.
+    """
     session.__class__ = _PagedSession

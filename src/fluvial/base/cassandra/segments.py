@@ -1,10 +1,13 @@
-"""Corrects how the driver's connections receive the segments of protocol version 5."""
+"""Corrects how the driver's connections receive the segments of protocol version 5.
+
+In that version, messages travel in frames with a header and checksums, which the driver calls segments.
+"""
 
 from typing import Any
 
 
 class WholeSegments:
-    """Precedes a connection class of the driver among the bases of another."""
+    """A mixin for the driver's connection classes. List it before the driver's class among the bases."""
 
     _io_buffer: Any
     _iobuf: Any

@@ -1,4 +1,8 @@
-"""Estimates how long Python functions sleep or wait, as for a server. That takes no CPU time, but holds back other views too."""
+"""Estimates how long the Python functions of users sleep or wait, for example for a server.
+
+Waiting takes no CPU time, but holds back the other views of a worker too. The estimate is the duration of the calls, minus their
+CPU time, an allowance for waiting for the GIL, and the time in which the thread has waited for a core.
+"""
 
 import threading
 import time
@@ -6,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
-# No clock tells the wait for the interpreter's lock. A function that computes takes turns with about so many threads.
+# No clock measures the wait for the GIL. A function that computes is assumed to take turns with this many other threads.
 COMPETING_THREADS = 3
 # Shorter waits decide nothing, and are not worth reading a file.
 MIN_WAIT_SECONDS = 0.05
@@ -48,11 +52,11 @@ class FunctionWaits:
 
 
 def count_waits_in(waits: FunctionWaits | None) -> None:
-    """Choose where the waits of the calling thread count from now on."""
+    """Add the waits of the calling thread to ``waits`` from now on. None stops the measuring."""
     _thread.waits = waits
 
 
 def calling_function() -> AbstractContextManager[None]:
-    """Run a user's function, and count its waits."""
+    """Return a context manager that counts the waits of its block. Put it around the call of a user's function."""
     waits: FunctionWaits | None = getattr(_thread, "waits", None)
     return nullcontext() if waits is None else waits.measuring()

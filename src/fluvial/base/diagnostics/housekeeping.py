@@ -1,6 +1,8 @@
 """Housekeeping is repeated background work. Its failure is logged and remembered, and never ends a service.
 
-A task that works for several views or tables puts the work for each into `isolated`, so that a failure only costs that one.
+A task is one such piece of work, and an attempt is one run of it. Its subjects are the views, tables or topics that it works for.
+It puts the work for each into `isolated`, so that a failure only affects that subject. Services report the failures that last
+in their metrics and commits.
 """
 
 import logging
@@ -17,7 +19,7 @@ from fluvial.errors import FluvialError
 REPEAT_WARNING_SECONDS = 600.0
 # A failure is lasting if it has been repeated, and began this long ago.
 LASTING_SECONDS = 10.0
-# A subject that a task has left alone for so long may not exist any more.
+# A subject that a task has left alone for this long may not exist any more, so its failure is forgotten.
 FORGET_SECONDS = 45.0
 _WHOLE_TASK = ""
 
@@ -33,7 +35,7 @@ class LastingFailure:
 
 
 class _Part(NamedTuple):
-    """A part of a task that fails by itself."""
+    """A part of a task whose failures are tracked separately."""
 
     subject: str
     consequence: str
@@ -41,7 +43,7 @@ class _Part(NamedTuple):
 
 @dataclass(slots=True)
 class _Failure:
-    """The consecutive failures of one part. Attempts are numbered."""
+    """The consecutive failures of one part. Attempts are numbered. ``is_over`` says that a later attempt has succeeded."""
 
     first_at: float
     first_attempt: int
@@ -79,7 +81,10 @@ class Housekeeping:
 
     @contextmanager
     def guard(self, subject: str, consequence: str = "") -> Iterator[None]:
-        """Record whether a part of the running attempt fails, and go on. If a subject has several parts, one failure decides."""
+        """Record an error of the block as a failure of ``subject``, instead of raising it.
+
+        If an attempt has several blocks for the same subject, one that fails outweighs those that succeed.
+        """
         part = _Part(subject, consequence or self._consequence)
         try:
             yield

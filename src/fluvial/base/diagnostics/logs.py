@@ -185,7 +185,10 @@ def set_up_logging(level: Level, fmt: Format, secrets: Iterable[str] = ()) -> No
 
 
 def defer_logging(level: Level, fmt: Format, secrets: Iterable[str] = ()) -> None:
-    """Call `set_up_logging` at the first record, for short commands without structlog's loggers: its import is slow."""
+    """Postpone `set_up_logging` until the first record, because structlog is slow to import.
+
+    It is for short commands, which do not use structlog's own loggers.
+    """
 
     class Deferred(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:

@@ -3,8 +3,8 @@
 Names are as in Prometheus; base units are seconds and bytes. No label contains a sensor, an author or a key, since their
 number is unlimited.
 
-`counter`, `gauge` and `histogram` return objects of prometheus_client, which the code updates. A `ServiceCollector`
-collector reads existing state when it is scraped, which costs nothing while events are processed.
+`counter`, `gauge` and `histogram` return objects of prometheus_client, which the code updates. A `ServiceCollector` reads
+existing state when it is scraped, which costs nothing while events are processed.
 """
 
 import threading

@@ -10,9 +10,9 @@ REPORT_SECONDS = 0.25
 
 @dataclass(frozen=True)
 class ProgressUpdate:
-    """One report: the subject (a server, or ``jars``), its activity, and its progress.
+    """One report about a subject, such as a server, a topic or a download: its activity, and its progress.
 
-    ``done`` and ``total`` have the same unit (jars, bytes); both are 0 without countable progress.
+    ``done`` and ``total`` have the same unit, such as records or bytes; both are 0 without countable progress.
     """
 
     subject: str

@@ -1,4 +1,8 @@
-"""Says what the threads of a stuck process are running. The tracebacks of its tasks only show that these wait for a thread."""
+"""Says what the threads of a stuck process are running, for the error with which a stalled service stops.
+
+The tracebacks of asyncio tasks only show that they wait for a thread. So this module formats the stacks of the threads, and
+tracks which function of the user each thread is calling.
+"""
 
 import sys
 import threading
@@ -18,7 +22,7 @@ hanging_call_listeners: list[Callable[[FluvialError], None]] = []
 
 @contextmanager
 def track_call(function_name: str) -> Iterator[None]:
-    """Let `describe_long_calls` know a call of a user's function."""
+    """Register the block as a running call of a user's function, which `describe_long_calls` reports if it hangs."""
     thread_id = threading.get_ident()
     _calls[thread_id] = function_name, time.monotonic()
     try:

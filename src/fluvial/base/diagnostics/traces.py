@@ -1,6 +1,6 @@
-"""OpenTelemetry traces: off unless `open_tracer.endpoint` is set; one span per batch, never per event.
+"""OpenTelemetry traces: off unless ``traces.endpoint`` is set; one span per batch, never per event.
 
-A gateway continues the trace of a request, or starts one for a share of its batches (`open_tracer.ratio`). The W3C
+A gateway continues the trace of a request, or starts one for a share of its batches (``traces.ratio``). The W3C
 ``traceparent`` is in the headers of a batch's first record. Workers and sinks create a span for each fetched batch with such a
 header. A fetched batch has many senders, so its span has links to them instead of a parent. Attributes follow OpenTelemetry's
 semantic conventions for messaging.
@@ -145,7 +145,7 @@ NO_TRACING: Tracer = _NoTracer()
 
 
 def open_tracer(settings: TraceSettings, service: str) -> Tracer:
-    """Return the tracer of a service, or `NO_TRACING` if `open_tracer.endpoint` is unset. Does not connect yet.
+    """Return the tracer of a service, or `NO_TRACING` if ``traces.endpoint`` is unset. Does not connect yet.
 
     Raises:
         TraceError: OpenTelemetry is not installed.

@@ -1,1 +1,1 @@
-"""Avro, columns and Arrow, and the texts that users type."""
+"""Data formats: Avro, columns and Arrow, Kafka's record batches, the versions of stored data, and the texts that users type."""

@@ -1,11 +1,18 @@
-"""How the keys of tables and views are divided among tasks."""
+"""How the keys of tables and views are divided among tasks.
+
+A task is a share of the keys, which one worker process computes. A division is one choice of the number of tasks. In division 0,
+each partition of a table's own topic is a task. In later divisions, a router copies the table's records into a task topic, which
+has one partition for each task. It bundles them into packs: Kafka records that each hold many records of the table. Views
+repartition their rows through a shuffle topic, of which each division has its own. This module names these topics, and has the
+schema of packs.
+"""
 
 import re
 import zlib
 from dataclasses import dataclass
 from typing import Any
 
-# The *slot* of a routed record is the offset of its pack, followed by so many bits for its index in that.
+# The *slot* of a routed record is the offset of its pack, followed by this many bits for its index in the pack.
 SLOT_BITS = 12
 MAX_PACK_RECORDS = 1 << SLOT_BITS
 # The group of a router has this between the workers' group and the task topic.
@@ -14,9 +21,9 @@ ROUTER_INFIX = ".router."
 TASK_INFIX = ".fluvial-tasks."
 _TASK_SUFFIX = re.compile(re.escape(TASK_INFIX) + r"[1-9]\d*$")
 MAX_PACK_BYTES = 8 << 20
-# With more, a single worker is seconds behind: a refresh has a fixed cost for each view and task.
+# With more tasks, a single worker is seconds behind: a refresh has a fixed cost for each view and task.
 MAX_TASKS_PER_WORKER = 4
-# The records of task topics.
+# The Avro schema of a pack.
 PACK_SCHEMA: dict[str, Any] = {
     "type": "record",
     "name": "Pack",
@@ -34,7 +41,10 @@ PACK_SCHEMA: dict[str, Any] = {
 
 
 def choose_default_tasks(partitions: int, present_tasks: int = 1) -> int:
-    """Return the tasks for new or added partitions, unless ``worker.parallelism`` is set. They must suit a single worker."""
+    """Return the number of tasks for tables with this many partitions, if ``worker.parallelism`` is not set.
+
+    It is one task for each partition if a single worker can keep up with that many, and otherwise stays as it is.
+    """
     return partitions if partitions <= MAX_TASKS_PER_WORKER else present_tasks
 
 
@@ -54,7 +64,7 @@ class Division:
 
     Attributes:
         number: grows with each resize. In division 0, the tasks are the partitions of the topics to which producers write.
-        tasks: the partitions of each of its topics; 0 in division 0.
+        tasks: the number of tasks, and so of partitions in each of its topics; 0 in division 0.
         version_base: is added to offsets to give the versions of rows. It exceeds all versions of earlier divisions.
     """
 
@@ -81,11 +91,11 @@ class Division:
         return f"{table_topic}{TASK_INFIX}{self.number}" if self.is_routed else table_topic
 
     def name_shuffle_topic(self, first_name: str) -> str:
-        """Return its name for a shuffle topic of division 0."""
+        """Return the name of a shuffle topic in this division, given its name in division 0."""
         stem, _, suffix = first_name.rpartition(".")
         return f"{stem}.{self.number}.{suffix}" if self.is_routed else first_name
 
 
 def remove_division_number(topic: str) -> str:
-    """Return the name of a task or shuffle topic in division 0. Its dead letters have that, so that they outlive a resize."""
+    """Return the name that a task or shuffle topic has in division 0. Dead letters use it, so that they outlive a resize."""
     return re.sub(r"(fluvial\.[\w-]+)\.\d+(\.shuffle)$", r"\1\2", _TASK_SUFFIX.sub("", topic))

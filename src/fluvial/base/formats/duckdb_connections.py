@@ -45,7 +45,10 @@ def connect_duckdb(
 def create_arrow_function(
     database: Any, name: str, parameters: Sequence[str], result: str, call: Callable[[Sequence[Any], Any], Any]
 ) -> None:
-    """Define a function with some SQL types. ``call`` gets its columns, nulls included, and the Arrow type to return."""
+    """Define a SQL function that works on Arrow columns. ``parameters`` and ``result`` are SQL types.
+
+    ``call`` gets the columns of the arguments, nulls included, and the Arrow type to return.
+    """
     result_type = database.sqltype(result)
     [kind] = database.sql(f"SELECT NULL::{result_type}").to_arrow_table().schema.types
 

@@ -1,6 +1,10 @@
-"""A *pack* is one record of a task topic that holds many unchanged records of the table's own topic.
+"""Encodes and opens *packs*: the records of a task topic, each of which holds many unchanged records of a table.
 
-For a stage, it is one event with one offset. Each record in it has a *slot*: that offset, followed by its index in the pack.
+A router reads the table's own topic, the origin, and sends each task its records in packs. The task's worker opens them. A pack
+has an array of entries, with the offset, timestamp, partition and sizes of each record, and its contents: the keys, values and
+headers of these records, one after the other. One entry may also stand for a whole record batch of the origin.
+
+For a worker, a pack is one event with one offset. Each record in it has a *slot*: that offset, followed by its index in the pack.
 """
 
 import io
@@ -20,11 +24,11 @@ from fluvial.base.formats.division import MAX_PACK_RECORDS, PACK_SCHEMA, SLOT_BI
 from fluvial.base.formats.record_batches import parse, walk
 from fluvial.errors import CorruptRecordBatchError
 
-# The length of the value of a record that no pack can hold.
+# In an entry, this value length marks a record that no pack can hold.
 TOO_LARGE = -2
-# The length of the key of an entry whose value is a whole record batch of the origin. `Pack.decode` lists its records instead.
+# This key length marks an entry whose value is a whole record batch of the origin. `Pack.decode` lists its records instead.
 RECORD_BATCH = -3
-# On a pack that may have records whose schemas the router did not know.
+# The header of a pack that may have records whose schemas the router did not know.
 GUESSED_HEADER = "fluvial-guessed"
 # ``lengths`` has the sizes of the key, the value and Kafka's header section. −1 is null.
 ENTRY = np.dtype([("offset", "<i8"), ("timestamp", "<i8"), ("partition", "<i4"), ("lengths", "<i4", 3)])
@@ -38,9 +42,16 @@ _MAX_VARINT_BYTES = 5
 
 @dataclass(frozen=True, slots=True)
 class Pack:
-    """All records for one task between two offsets of each partition. See `PACK_SCHEMA`.
+    """All records for one task between two offsets of each partition of the origin.
 
-    After `open_packs`, it has an entry for each record of its record batches. Its contents stay as they are stored.
+    Attributes:
+        generation: the router's generation. A table ignores the packs of other generations.
+        origin_id: Kafka's id of the origin, or empty.
+        unrouted: how many offsets the router was behind.
+        first_offsets: where the pack begins in each partition of the origin.
+        next_offsets: where it ends in each partition.
+        entries: an array of `ENTRY`. Once the pack is opened, each record of its record batches has its own entry.
+        contents: the keys, values and headers. They stay as they are stored, also when the pack is opened.
     """
 
     generation: int
@@ -71,9 +82,9 @@ class PackedRecords:
     """The contents of the packs in a batch.
 
     Attributes:
-        packs: by their offsets.
-        records: with the name of the origin, and slots in the place of offsets.
-        entries: an `ENTRY` for each.
+        packs: the opened packs, by their offsets in the task topic.
+        records: the records in all packs, with the origin as their topic, and slots in the place of offsets.
+        entries: an `ENTRY` for each of these records.
     """
 
     packs: Mapping[int, Pack]
@@ -168,7 +179,7 @@ def _locate_records(entries: np.ndarray, contents: U8) -> RecordColumns:
 def _open_record_batches(
     stored: RecordColumns, stored_entries: np.ndarray, pack_bounds: I64
 ) -> tuple[RecordColumns, np.ndarray, I64]:
-    """Return the arguments with the records of each record batch in its place."""
+    """Return the records, entries and bounds of the packs, with each record batch replaced by its records."""
     is_batch = stored_entries["lengths"][:, KEY] == RECORD_BATCH
     batches = compact_strings(stored.value.take(is_batch)).buffer.tobytes()
     headers = walk(batches)
@@ -229,7 +240,10 @@ def compact_records(records: RecordColumns, rows: I64) -> RecordColumns:
 
 
 def copy_records(records: RecordColumns, partitions: I64 | int, max_bytes: int) -> tuple[np.ndarray, U8, I64]:
-    """Return the entries and contents of records, and the n + 1 bounds of these contents. Larger ones become `TOO_LARGE`."""
+    """Return the entries and contents for a pack of n records, and the n + 1 positions that delimit their contents.
+
+    A record of more than ``max_bytes`` gets no contents, and its entry is marked `TOO_LARGE`.
+    """
     entries = _list_entries(records, partitions)
     lengths = entries["lengths"]
     sizes = records.key.length.clip(min=0) + records.value.length.clip(min=0) + lengths[:, HEADERS]

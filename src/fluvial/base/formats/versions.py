@@ -27,7 +27,7 @@ class StoredFormat:
     """A kind of stored data. Methods raise ``error_class``; their ``location`` tells users where the data is.
 
     Attributes:
-        newest: the version that this release writes. It reads all up to that one.
+        newest: the version that this release writes. It reads all versions up to that one.
         field: the field of a JSON object that has its version. Data without it has the first version.
     """
 

@@ -66,6 +66,7 @@ def json_value(value: Any) -> Any:
 
 
 def is_number(kind: pa.DataType) -> bool:
+    """Return whether Arrow prints a type as valid JSON: integers, floating-point numbers and booleans."""
     return bool(pa.types.is_floating(kind) or pa.types.is_integer(kind) or pa.types.is_boolean(kind))
 
 

@@ -38,7 +38,7 @@ class PlotError(FluvialError):
 class PlotSeries:
     """Rows in time order: epoch ms, the value of the line, and its band (equal to the value if there is none).
 
-    ``early`` marks rows that are not final.
+    ``weight`` is a row's share when several are averaged. ``early`` marks rows whose window is still open.
     """
 
     name: str
@@ -194,9 +194,9 @@ def draw_image(
     step_ms: int | None,
     report: ReportProgress = no_report,
 ) -> None:
-    """Write an image of some series, each a name and its rows; ``time`` and ``columns`` are as in `plot.series_of`.
+    """Write an image of some series, each a name and its rows; `plot_series` picks the value from ``columns``.
 
-    ``step_ms`` is the distance between neighbouring rows, None if it is unknown.
+    ``time`` names the time column. ``step_ms`` is the distance between neighbouring rows, None if it is unknown.
 
     Raises:
         PlotError: the suffix is not in `IMAGE_FORMATS`, the file cannot be written, or there is nothing to draw.
@@ -243,6 +243,7 @@ def draw_image(
 
 
 def _draw(axes: Any, s: PlotSeries, colour: str, step_ms: int | None) -> bool:
+    """Draw one series: final rows as a solid line, early rows dashed, and its band. Return whether any row is early."""
     early = s.early
     at = s.time_ms.astype("datetime64[ms]")
     # Both lines have all times. Points of the other line are blank, except for the one where they meet.

@@ -1,4 +1,7 @@
-"""Writes Arrow tables as aligned text, CSV, JSON lines, Parquet or an Arrow stream."""
+"""Writes Arrow tables as aligned text, CSV, JSON lines, Parquet or an Arrow stream, for the output of commands.
+
+The format "spreadsheet" is CSV in which texts are escaped, so that no spreadsheet runs them as formulas.
+"""
 
 import json
 import math

@@ -1,7 +1,7 @@
 """Large packages that few commands need. Unless they are installed, they are fetched into the user's cache on first use.
 
-Each set has an extra of the same name, and a lock file in this folder with the SHA-256 of its wheels. pip or uv does the
-download, so their configured indexes, proxies and certificates apply. The environment itself is never changed.
+Each `PackageSet` has a lock file in this folder with the SHA-256 of its wheels, and fluvial has an extra of the same name. pip or
+uv does the download, so their configured indexes, proxies and certificates apply. The environment itself is never changed.
 """
 
 import hashlib

@@ -1,6 +1,7 @@
 """Query Cassandra by key and time; the rows are returned as Arrow.
 
-`plan` plans a query without I/O, `reader` executes it, `tables` finds tables and the one with the right resolution.
+`plan` plans a query without I/O, `reader` executes it, `tables` finds tables and lists their keys.
+`views` reads the tables of views in any order, and `key_lookups` is a fast path for the rows of a few keys.
 """
 
 from fluvial.base.formats.parsing.timestamps import iso

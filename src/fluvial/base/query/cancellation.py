@@ -23,10 +23,10 @@ def run_cancellable[T](cancelled: threading.Event, work: Callable[[], T]) -> T:
 
 
 def check_cancelled() -> None:
-    """Check that the work of this thread is still wanted. A scan also waits for its turn here.
+    """Check that the work of this thread is still wanted. A long scan may also wait here, to let other scans run.
 
     Raises:
-        QueryCancelledError: it is not.
+        QueryCancelledError: the work has been cancelled.
     """
     if (cancelled := _cancelled.get()) is not None and cancelled.is_set():
         raise QueryCancelledError

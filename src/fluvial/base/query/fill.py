@@ -1,7 +1,9 @@
 """Gap filling: a row for every window of a range, also for those without events.
 
-A filled row depends only on the stored rows next to its gap, never on the range of the query. So the last row before the range
-and the first one after it count too.
+A view with regular times, such as one row for each key and hour, has no row for a window without events. That is a gap.
+`FillingReader` reads the stored rows, and generates the missing ones. The catalogue of series, which has the first and the last
+hour of each key, limits its search for the neighbours of a gap. A filled row depends only on the stored rows next to its gap,
+never on the range of the query. So the last row before the range and the first one after it count too.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -26,9 +28,9 @@ Method = Literal["null", "zero", "previous", "linear"]
 METHODS: tuple[Method, ...] = get_args(Method)
 FILLED = "filled"
 
-# At most so many windows are filled at a time.
+# At most this many windows are filled at a time.
 PAGE_WINDOWS = 5_000
-# So many windows next to a range are read with it, because most gaps are short.
+# This many windows next to a range are read with it, because most gaps are short.
 MARGIN_WINDOWS = 16
 # Longer gaps are searched in steps of this length, which one query can read.
 SEARCH_MS = 3_000 * 86_400_000
@@ -40,7 +42,7 @@ SeenRange = Callable[[str], tuple[int, int]]
 
 
 class IrregularRowsError(QueryError):
-    """The stored rows of a key are not one for each of some windows."""
+    """A key has several rows in one window, or a row whose time is not the start of a window."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +115,7 @@ def filled_table(table: QueryTable) -> ViewQueryTable:
 
 
 def seen_in_catalogue(list_series: Callable[[str], pa.Table]) -> SeenRange:
-    """Return a `SeenRange`; ``list_series`` returns the first series that begins with a text, as `tables.series`."""
+    """Return a `SeenRange` that asks the catalogue. ``list_series`` returns its first key with a prefix, and that key's hours."""
 
     def seen_range(key: str) -> tuple[int, int]:
         for entry in list_series(key).to_pylist():
@@ -151,7 +153,7 @@ class FillingReader:
                 return
 
     def _pieces(self, query: Query) -> Iterator[tuple[range, I64]]:
-        """Yield the numbers of some keys, and the ascending starts of some of their windows."""
+        """Yield for each page the indexes of its keys in the query, and the ascending starts of its windows."""
         begin, end = ms_from_datetime(query.range.begin), ms_from_datetime(query.range.end)
         first = 0
         if query.after is not None:

@@ -9,6 +9,7 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.records import I64
 from fluvial.base.query.plan import Position
 
+# The number of partitions that are requested concurrently.
 AHEAD = 32
 # A query for a few rows probably finds them in its first partitions.
 AHEAD_WITH_LIMIT = 4
@@ -21,7 +22,7 @@ BATCH_BYTES = 8 << 20
 class Page:
     """Some rows, at least one, and the position after them, from which `plan` continues with ``after``.
 
-    ``runs``: for each key with rows here, its number and the end of its rows.
+    ``runs``: for each key with rows here, its index in the query and the index after its last row.
     """
 
     batch: pa.RecordBatch
@@ -30,7 +31,7 @@ class Page:
 
     @classmethod
     def of(cls, batch: pa.RecordBatch, key: I64, last_row: tuple[Any, ...]) -> "Page":
-        """Return the page of some rows; ``key`` has the number of each row's key."""
+        """Return the page of some rows; ``key`` has the index of each row's key, and ``last_row`` the last row's position."""
         ends = np.append(np.flatnonzero(np.diff(key)) + 1, len(key))
         runs = tuple(zip(key[ends - 1].tolist(), ends.tolist(), strict=True))
         return cls(batch, Position(runs[-1][0], last_row), runs)

@@ -1,4 +1,4 @@
-"""Rows that were read from Cassandra, in the types of Avro records."""
+"""Converts rows that were read from Cassandra to the types that the same values have in Avro records."""
 
 import pyarrow as pa
 

@@ -1,6 +1,10 @@
 """Plan a query: check it against its table, and find the partitions that have the result.
 
 There is no I/O here: `fluvial.base.query.reader` executes the statements.
+
+A query reads some keys of a Cassandra table in a range of times. The table has the rows of a view, or is a plain one, such as
+``alerts``. A bucket is a day, month or year in the partition key, so each key has one partition for each bucket. The catalogue of
+series is a table that lists the keys, with the first and the last hour of each.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -49,8 +53,9 @@ class QueryTable:
     """A Cassandra table that can be queried by key and time: a plain one such as ``alerts``, or a `ViewQueryTable`.
 
     ``key`` has the partition key's columns except for the ``bucket``; ``time`` is the first clustering column, ``then`` has the
-    others (ascending when the newest rows come first). ``columns`` has all columns in the order of the table, as (name, CQL
-    type). In a plain table without a ``bucket``, ``time`` is a regular column, and ``then`` is always ascending.
+    other clustering columns (ascending when the newest rows come first). ``columns`` has all columns in the order of the table,
+    as (name, CQL type).
+    In a plain table without a ``bucket``, ``time`` is a regular column, and ``then`` is always ascending.
     """
 
     keyspace: str
@@ -92,7 +97,7 @@ class QueryTable:
         return None
 
     def localize(self, moment: datetime, zone: tzinfo) -> datetime:
-        """Return the bound of a range for an instant."""
+        """Return an instant as a bound for the ``time`` column. Only a view with dates or local times changes it."""
         return moment
 
     @property
@@ -166,7 +171,7 @@ class QueryTable:
 
     @property
     def possible_times(self) -> Sequence[str]:
-        """Without a ``time``: the columns of which none could be chosen as that."""
+        """In a table without a ``time``: the columns that could be its time, if there are several."""
         return ()
 
     def refuse_time(self, consequence: str) -> QueryError:
@@ -211,7 +216,7 @@ ALL_TIME = TimeRange(EARLIEST, datetime(9999, 12, 31, tzinfo=UTC))
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A position between two rows of a query: the number of the key, and the clustering values of the last row.
+    """A position between two rows of a query: the index of the key, and the clustering values of the last row.
 
     ``row`` starts with the time, but in a view it has other values that order its rows. Reading continues with the rows after it.
     """
@@ -364,7 +369,7 @@ def _whole_ms(moment: datetime) -> datetime:
 
 
 def parse_parts(table: QueryTable, key: Sequence[str]) -> tuple[Any, ...]:
-    """Return one key for `QueryTable.parse_keys`."""
+    """Convert the texts of one key's parts to the types of their columns. Raises `QueryError` or `KeyTextError`."""
     check_part_count(table, key)
     return tuple(key_value(text, kind, name) for text, (name, kind) in zip(key, table.key, strict=True))
 
@@ -373,7 +378,7 @@ def check_part_count(table: QueryTable, key: Sequence[Any]) -> None:
     """Check a key's number of parts.
 
     Raises:
-        QueryError: the table's key has another.
+        QueryError: the table's key has another number of parts.
     """
     names = [name for name, _ in table.key]
     if len(key) != len(names):

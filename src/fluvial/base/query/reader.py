@@ -1,6 +1,9 @@
 """Execute planned queries: read buckets concurrently and return rows as Arrow, with limited memory.
 
 `views.queries` reads views. The rest of this module reads plain tables, such as ``alerts``.
+
+A bucket is a day or month in the partition key, so each key has one partition for each bucket. A query is open-ended if it asks
+for the newest rows of any age. The catalogue of series, which has the first and last hour of each key, then limits the buckets.
 """
 
 from collections.abc import Iterable, Iterator
@@ -45,7 +48,7 @@ _ALL = 2**31 - 1
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """A page of one partition: the number of its key, and its bucket."""
+    """A page of one partition, with the index of its key in the query, and its bucket."""
 
     key: int
     bucket: date | None
@@ -87,7 +90,7 @@ def read_pages(
 
 
 def read_batches(session: Any, query: Query, *, consistency: str | None = None) -> Iterator[pa.RecordBatch]:
-    """Yield the rows of a query as record batches of `schema_of`; see `read_pages`.
+    """Yield the rows of a query in order, as record batches. Blocking.
 
     Raises:
         QueryError: Cassandra does not answer, or the level is unknown.
@@ -97,7 +100,7 @@ def read_batches(session: Any, query: Query, *, consistency: str | None = None) 
 
 
 def read(session: Any, query: Query) -> pa.Table:
-    """Return all rows of a query in order; see `read_pages`.
+    """Return all rows of a query in order. For a few keys of a view, it first tries a lookup, which is faster. Blocking.
 
     Raises:
         QueryError: Cassandra does not answer.

@@ -1,7 +1,9 @@
 """Keeps half of the processors free of scans while lookups arrive. Otherwise all scans run at once.
 
-A scan keeps about one processor busy, here, in its sandbox or in Cassandra. When all are busy, a lookup waits for one at each of
-its hops. A lower priority for scans would be simpler, but beside a busy worker they would starve while they hold Python's lock.
+A scan is a query that reads many rows, and a lookup one that reads a few rows by key. A scan keeps about one processor busy: in
+this process, in the sandbox process that runs its SQL, or in Cassandra. When all are busy, a lookup waits for a processor in each
+process that it passes. A lower priority for scans would be simpler, but beside a busy worker they would starve while they hold
+the GIL.
 """
 
 import math
@@ -11,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-# For so long after a lookup, more are expected.
+# For this long after a lookup, more are expected.
 LOOKUP_SECONDS = 0.5
 # A scan that keeps its turn for longer is probably waiting for a server, so the next one goes ahead.
 MAX_TURN_SECONDS = 0.1

@@ -2,7 +2,7 @@
 
 Cassandra ends a page after a number of live rows, and aborts it after 100,000 tombstones. A range is first read with one SELECT.
 If that is aborted or times out, reading continues after the last row that has arrived, with smaller pages and in narrower ranges:
-of tokens, and within one partition of its clustering columns.
+first ranges of tokens (the hashes by which partitions are ordered), and then slices (ranges of clustering values in a partition).
 """
 
 import struct
@@ -43,7 +43,7 @@ class CqlSelect:
         expressions: further selectors in CQL, which follow the columns.
         order: the order of the times within a named partition; None is the stored one.
         is_reversed: without an ``order``, whether a named partition is read against its clustering order.
-        limit: at most so many rows of a range will be used. More may arrive.
+        limit: at most this many rows of a range will be used. More may arrive.
         level: the consistency level; None uses the session's level.
         is_distinct: one row for each partition of a range of tokens. ``columns`` are then the partition key.
         recovers: whether reading continues after `ABORTED_READS`.
@@ -67,7 +67,7 @@ class CqlSelect:
 
 
 class KeyRangeReader:
-    """Executes a selection. Blocking; its methods and iterators raise `DRIVER_ERRORS`."""
+    """Executes a `CqlSelect` on ranges of the primary key. Blocking; its methods and iterators raise `DRIVER_ERRORS`."""
 
     def __init__(self, session: Any, selection: CqlSelect) -> None:
         table = selection.table
@@ -119,7 +119,7 @@ class KeyRangeReader:
                     parts = yield from self._split(key_range, error)
                 pending.extendleft(part for part in reversed(parts) if part.tokens)
             future = None
-            # One row is enough of a partition that is read in slices.
+            # For a list of partitions, one row of each is enough, so its remaining slices are skipped.
             while selection.is_distinct and last_page and pending and pending[0].tokens == key_range.tokens:
                 pending.popleft()
 

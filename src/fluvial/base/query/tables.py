@@ -1,7 +1,8 @@
-"""Find the tables of a keyspace in Cassandra's schema, the one with the right resolution for a plot, and their series.
+"""Finds the tables of a keyspace in Cassandra's schema, chooses a view by its resolution, and lists the series of a table.
 
-The catalogue of series has the keys of a table, with the hours of their first and last rows. The sink writes it beside the
-rows.
+A table has the rows of a view, whose layout is in the table's comment, or is a plain one, such as ``alerts``. A series is the
+rows of one key. The catalogue of series is a table with the keys of the other tables, and the hours of their first and last rows.
+The sink writes it beside the rows. It names a key by its text form: its parts joined by commas.
 """
 
 import heapq
@@ -69,7 +70,7 @@ def reload_tables(session: Any) -> None:
 
 
 def stored_layouts(session: Any, keyspace: str, only: str | None = None) -> dict[str, ViewLayout]:
-    """Return the layout of each view's table by its name, also if the view is no longer declared."""
+    """Return the layout of each view's table by its name, also if the view is no longer declared. ``only`` selects one table."""
     described = session.cluster.metadata.keyspaces.get(keyspace)
     tables = described.tables if described else {}
     comments = {name: table.options.get("comment") or "" for name, table in tables.items() if only in (None, name)}
@@ -143,7 +144,7 @@ def no_answer(about: str, error: Exception) -> NoAnswerError:
 
 
 def describe_view(keyspace: str, name: str, layout: ViewLayout, hints: ReadingHints | None = None) -> ViewQueryTable:
-    """Return a table that has the rows of a view."""
+    """Return the description that queries use for a view's table, from its layout and its hints for readers."""
     hints = hints or ReadingHints.from_layout(layout)
     key = tuple((column, layout.cql_types[column]) for column in layout.key)
     columns = tuple((column, layout.cql_types[column]) for column, _ in layout.columns)
@@ -180,7 +181,7 @@ def describe_stored(keyspace: str, stored: Any) -> QueryTable | None:
 
 
 CATALOGUE = "series_catalogue"
-# Earlier versions wrote this table. Its series are still listed.
+# The catalogue of earlier releases. Its series are still listed.
 FORMER_CATALOGUE = "series"
 # Partitions of the catalogue per table.
 SHARDS = 16
@@ -220,7 +221,7 @@ def find_catalogue_shard(text: str) -> int:
 
 
 def catalogues_of(session: Any, keyspace: str) -> list[str]:
-    """Return the existing tables with series of a keyspace."""
+    """Return the names of the catalogue tables that a keyspace has."""
     spaces = session.cluster.metadata.keyspaces
     existing = spaces[keyspace].tables if keyspace in spaces else {}
     return [name for name in (CATALOGUE, FORMER_CATALOGUE) if name in existing]
@@ -291,7 +292,10 @@ def _require_utf8(text: str) -> None:
 
 
 def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[str]:
-    """Yield the keys of a view that the catalogue lacks, because it would double their writes, and keep deleted ones."""
+    """Yield the keys of a view that is not in the catalogue, by scanning its partitions.
+
+    The catalogue would double the writes of such a view, and would keep its deleted keys.
+    """
     if not table.key:
         yield from ("" for _ in list_partitions(session, table, 1) if after is None)
         return
@@ -311,7 +315,7 @@ def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[s
 
 
 def parse_cell(text: str, cql_type: str, name: str) -> Any:
-    """Return a part of a listed key for the driver."""
+    """Convert the text of one part of a listed key to the value that the driver needs. Raises `QueryError` if it is invalid."""
     if can_parse_key(cql_type):
         return key_value(text, cql_type, name)
     try:

@@ -1,4 +1,8 @@
-"""The regular times of a view, as the windows whose gaps are filled. All times are epoch ms."""
+"""Computes the windows of a view with regular times, such as one row for each hour, so that gaps can be filled.
+
+A step, or `TimeGrid`, is a length or a number of months, with an origin and possibly a time zone. A window begins at each time of
+the grid. All times are epoch ms. A local time is the reading of a zone's clock, counted as if that were UTC.
+"""
 
 import re
 from dataclasses import dataclass, replace
@@ -22,7 +26,7 @@ _CLOCK_CHANGE_MS = 3 * HOUR_MS
 
 
 def parse_step(text: str, known: TimeGrid | None) -> TimeGrid:
-    """Parse a step such as ``15m`` or ``3 months``. It is aligned with the view's own step, or else as by ``time_bucket``.
+    """Parse a step such as ``15m`` or ``3 months``. It is aligned with the view's ``known`` step, or else like ``time_bucket``.
 
     Raises:
         QueryError: the text is invalid.
@@ -93,7 +97,7 @@ def _from_months(months: I64) -> I64:
 
 
 def _to_instants(local: I64, zone: str) -> I64:
-    """DuckDB has made the stored times, and its rules for zones differ from Arrow's in rare cases."""
+    """Convert local times to instants. DuckDB does it, because it has made the stored times, and Arrow's rules differ rarely."""
     from fluvial.base.formats.quoting import quote_text
     from fluvial.base.results.rows import run_query  # loads DuckDB
 

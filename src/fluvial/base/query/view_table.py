@@ -1,4 +1,9 @@
-"""The table of a view, as readers see it. DuckDB is only loaded when values are converted."""
+"""Describes the Cassandra table of a view for queries. DuckDB is only loaded when values are converted.
+
+The layout says how the rows are stored. The hints say how they are read: by which time column, in which order and time zone. A
+cell is a value as Cassandra stores it, which may only approximate it, so several keys can share their cells. The name of a key is
+the form in which users give it, and is unique. The methods without a docstring are documented in `QueryTable`.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -46,7 +51,7 @@ class ViewQueryTable(QueryTable):
 
     @property
     def implied_columns(self) -> tuple[str, ...]:
-        """A time that only the hints name is not added, so that programs keep the columns that they have asked for."""
+        """The time column, unless only the hints name it. Programs then get just the columns that they have asked for."""
         return (self.time,) if self.layout.time or self.filled_column else ()
 
     @property
@@ -87,7 +92,10 @@ class ViewQueryTable(QueryTable):
 
     @property
     def needs_key(self) -> bool:
-        """A table with buckets only grows. But the order of a view, such as a top ten, may span all of its keys."""
+        """Whether a query must name keys. It must to fill gaps, and in a table with time buckets, which only grows.
+
+        A view with buckets and an order of its own, such as a top ten, is exempt, because that order may span all of its keys.
+        """
         return bool(self.key and (self.filled_column or (self.bucket and not self.own_order)))
 
     @property
@@ -117,7 +125,7 @@ class ViewQueryTable(QueryTable):
         return self.hints.zone
 
     def localize(self, moment: datetime, zone: tzinfo) -> datetime:
-        """Dates and times without a zone are stored as if they were UTC."""
+        """Return an instant as a bound for the time column. Dates and times without a zone are stored as if they were UTC."""
         is_local = dict(self.layout.columns).get(self.time) in ("DATE", "TIMESTAMP")
         return moment.astimezone(zone).replace(tzinfo=UTC) if is_local else moment
 
@@ -158,7 +166,7 @@ class ViewQueryTable(QueryTable):
 
 
 def _parse_part(text: str, name: str, cql_type: str) -> Any:
-    """Check a part of a simple type, for which DuckDB would also accept other texts. It parses the rest."""
+    """Parse one part of a key if its type is simple, because DuckDB would be too lenient. Other texts are left to DuckDB."""
     is_listed_null = cql_type in ("decimal", "varint") and text == str(-BEYOND_ALL_NUMBERS)
     if text == NULL_KEY or is_listed_null:
         return NULL_KEY

@@ -1,4 +1,8 @@
-"""Restores the values of many cells. Arrow does that for the usual types, several times as fast as `read_values`."""
+"""Converts the cells of many rows, as Cassandra stores them, to the values of a view's columns.
+
+Arrow does that for the usual types, several times as fast as DuckDB, which `read_values` uses for the others. Where a cell only
+approximates its value, the row's column `EXACT` has the value as a member of a JSON object. It is ``{}`` in most rows.
+"""
 
 import json
 from collections.abc import Sequence
@@ -20,7 +24,7 @@ _MILLISECONDS_LENGTH = len('"2026-03-01 10:00:00.123')
 
 
 def convert_cells(layout: ViewLayout, cells: pa.Table, names: Sequence[str]) -> pa.RecordBatch:
-    """Return the same as `read_values`. Cells of numbers may have a dictionary."""
+    """Return the values of the named columns. ``cells`` must have `EXACT`. Cells of numbers may be dictionary-encoded."""
     exact = as_array(cells[EXACT])
     is_all_exact = not exact.null_count and pc.max(pc.binary_length(exact)).as_py() == len(ALL_EXACT)
     arrays = {
@@ -39,7 +43,7 @@ def convert_cells(layout: ViewLayout, cells: pa.Table, names: Sequence[str]) -> 
 
 
 def _convert_column(layout: ViewLayout, name: str, cells: pa.Array, exact: pa.Array | None) -> pa.Array | None:
-    """Return None if DuckDB must convert it."""
+    """Return the values of one column; None if DuckDB must convert it. ``exact`` is None if no row has an exact value."""
     sql_type = dict(layout.columns)[name]
     cql_type = layout.cql_types[name]
     kind = value_schema(layout).field(name).type
@@ -63,8 +67,9 @@ def _convert_column(layout: ViewLayout, name: str, cells: pa.Array, exact: pa.Ar
 def _add_microseconds(
     cells: pa.Array, exact: pa.Array, positions: I64, member_length: int, kind: pa.DataType
 ) -> pa.Array | None:
-    """Return times whose cells lack only their microseconds; otherwise None. Most clocks have these, and JSON is slow.
+    """Return times with their microseconds from ``exact``; None if a cell lacks more than that.
 
+    Most clocks have microseconds, and parsing JSON is slow, so the three digits are read at their fixed place in the text.
     ``positions`` say where the column's member begins in ``exact``, and are -1 without it.
     """
     rows = np.flatnonzero(positions >= 0)

@@ -1,7 +1,7 @@
 """When the rows of a view with a ``retention`` leave its table.
 
-Sinks write each row with a time to live. Its time is in the primary key, so all its versions expire together, and a late one is
-skipped. Workers know nothing of this: the views that read it keep all rows.
+Sinks write each row with a time to live. A row's time is in the primary key, so all its versions expire together, and a version
+that arrives after that is skipped. Workers know nothing of this: the views that read such a view keep all its rows.
 """
 
 from collections.abc import Mapping
@@ -24,7 +24,7 @@ def compute_expiries(layout: ViewLayout, fields: Mapping[str, Column]) -> I64:
 
 
 def write_expired_condition(layout: ViewLayout, time_sql: str, now_ms: int) -> str:
-    """Return the same rule in SQL: whether a row with some time has expired by now. It is never null."""
+    """Return a SQL condition that says whether a row with the time ``time_sql`` has expired by now. It is never null."""
     if not layout.retention_ms:
         return "false"
     time_ms = f"try(epoch_ms({time_sql}))"

@@ -1,10 +1,15 @@
-"""The SQL for cells of the primary key, where Cassandra accepts neither nulls nor long values. `results.layout` has the rules."""
+"""Writes the DuckDB expressions that turn a view's values into the cells of its primary key in Cassandra.
+
+Cassandra accepts neither nulls nor long values there. So a null becomes the least or greatest cell of its type, or ``(null)`` in
+a text of the view's key. Long texts and blobs are shortened, and -0.0 and NaN are normalized. Another column keeps the exact
+values.
+"""
 
 from fluvial.base.results.layout import FIRST_MS, LAST_MS, NULL_KEY, ViewLayout
 
 # A longer value is shortened: Cassandra allows 64 KiB for the partition key, and as much for the clustering columns.
 MAX_KEY_BYTES = 1024
-# The cell of such a key has so many of its characters or bytes, and then its MD5 digest.
+# The cell of such a key has this many of its characters or bytes, and then its MD5 digest.
 KEPT_CHARACTERS = 200
 EMPTY_KEY = "(empty)"
 BEYOND_ALL_NUMBERS = 10**39
@@ -27,7 +32,7 @@ _EXTREME_CELLS = {
 
 
 def write_key_cell(layout: ViewLayout, name: str, cell: str) -> str:
-    """Return the cell of one of the ``identifying_columns``, from the SQL for an ordinary cell of its type."""
+    """Return the SQL for the cell of a view's column in the primary key, given the SQL for an ordinary cell of its type."""
     cql_type = layout.cql_types[name]
     if cql_type in ("text", "blob") and name in layout.key:
         return _write_key_text(layout, cql_type, cell)

@@ -2,10 +2,12 @@
 
     PRIMARY KEY ((key…, bucket, fluvial_shard), order…, fluvial_place, fluvial_partition, fluvial_id)
 
+Workers, sinks and readers all derive the table from a `ViewLayout`.
 Without the options ``order``, ``time`` and ``bucket``, the order is ``time DESC``, and most types of keys are stored as text.
 
-Each column of the view is a cell of the nearest CQL type. Some values do not fit there: microseconds, nulls in lists, and null or
-very long keys. Then the cell is an approximation, and the row's `EXACT` column has the value. `results.rows` converts both ways.
+Each value of the view is stored as a cell of the nearest CQL type. Some values do not fit there: microseconds, nulls in lists,
+and null or very long keys. Then the cell is an approximation, and the row's `EXACT` column has the value. `results.rows` converts
+both ways.
 
 The primary key has these approximations. Rows with equal cells follow the next clustering columns, not their exact values.
 
@@ -44,8 +46,9 @@ ALL_EXACT = "{}"
 # Cells have times of the years 1 to 9999, which all drivers can read. A null time in the primary key is the first of them.
 FIRST_MS = -62_135_596_800_000
 LAST_MS = 253_402_300_799_999
-# The hours of a view's series cover only the times in this range (epoch ms). Rows with null and infinite times are outside of it,
-# in the first and the last possible bucket. A series that has only such rows has its first hour after its last.
+# The first and last hours that the catalogue of series has for a key cover only the times in this range (epoch ms). Rows with
+# null and infinite times are outside of it, in the first and the last possible bucket. A key that has only such rows has its
+# first hour after its last.
 CATALOGUED_MS = range(FIRST_MS + DAY_MS, LAST_MS + 1 - DAY_MS)
 # What users write for a null part of a key.
 NULL_KEY = "(null)"
@@ -53,7 +56,7 @@ NULL_KEY = "(null)"
 ROW = "fluvial_row"
 # The fields of a record that are its version.
 VERSION_FIELDS = {"generation": "int", "source_offset": "bigint"}
-# Their names beside the view's own columns.
+# The names of these two fields where they appear beside the view's own columns.
 GENERATION = "fluvial_generation"
 OFFSET = "fluvial_offset"
 # In archives: whether a record deletes its row.
@@ -129,11 +132,12 @@ class ViewLayout:
         time: a date or a timestamp. It is in the primary key, except in a top N without a bucket and a retention.
         bucket: the UTC day, month or year of ``time`` is in the partition key, as the date of its start.
         shards: the number of values of `SHARD`, from 0; 0 if there is no such column.
-        retention_ms: rows expire so long after their time; 0 keeps them. See `results.expiry`.
+        retention_ms: rows expire this long after their time; 0 keeps them.
         has_options: whether the view has ``order``, ``time`` or ``bucket``. Its keys then have their own CQL types, it has
             several shards only without any order and bucket, and only then do the following attributes count.
         order: the columns by which a partition is sorted, with nulls last. ``time`` can be anywhere among them.
-        placed_columns: `PLACE` stands for so many of the last columns of ``order``, which are ordinary cells then.
+        placed_columns: in a top N, how many of the last columns of ``order`` are replaced by `PLACE` in the primary key. They are
+            ordinary cells then.
         has_own_bucket: whether the view's column with the name of the bucket is the bucket. It may also be ``time``, and
             its cells are dates even if its values are timestamps.
     """
@@ -164,7 +168,7 @@ class ViewLayout:
 
     @property
     def comment(self) -> str:
-        """The text for `from_comment`."""
+        """The layout as a part of a table's comment, which `from_comment` reads."""
         # Defaults are left out, so that a new field changes no stored comment or schema.
         values = ((field, getattr(self, field.name)) for field in dataclasses.fields(self))
         return _COMMENT_PREFIX + json.dumps({field.name: value for field, value in values if value != field.default})

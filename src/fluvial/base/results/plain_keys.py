@@ -1,4 +1,7 @@
-"""Computes the cells of usual keys without DuckDB. `results.rows.store_keys` gives the same cells."""
+"""Converts the usual keys of a view to their cells, the values that Cassandra stores, in plain Python.
+
+It is a fast path for queries. For any unusual key, callers use `results.rows.store_keys`, which gives the same cells with DuckDB.
+"""
 
 import re
 from collections.abc import Sequence

@@ -1,10 +1,14 @@
-"""Converts the rows of a view between three forms, column by column. See `results.layout`.
+"""Converts the rows of a view between three forms, column by column.
 
     values ─ store_rows ─▶ cells ─ cells_to_fields ─▶ fields
     values ◀─ restore_rows ─ cells ◀─ fields_to_cells ─ fields
 
 *Values* are what DuckDB returns, in their `carrier_type`. *Cells* are the columns of the Cassandra table, in the `arrow_type` of
 their CQL types. *Fields* are the columns of the result topic's records.
+
+Some values do not fit into their cells: microseconds, nulls in lists, and null or very long keys. The cell is then an
+approximation, and the row's column `EXACT` has the value in a JSON object. Arrow converts the usual columns, and DuckDB all
+others, through `run_query`, which other modules use for small conversions too.
 """
 
 import json
@@ -99,7 +103,10 @@ def _limit_years(cell: str, first: str, last: str) -> str:
 
 
 def store_rows(layout: ViewLayout, values: pa.Table, ids: I64, partition: int) -> pa.Table:
-    """Return all cells of rows that a Kafka partition has computed. ``values`` include `PLACE` if the table has it."""
+    """Return all cells of some rows, given their values, their ids and the logical partition that has computed them.
+
+    ``values`` include `PLACE`, the rank in a top N, if the table has that column.
+    """
     cells = compute_cells(layout, values, ids, partition)
     return _build_table(layout, cells).select(list(layout.cql_types))
 
@@ -139,7 +146,7 @@ def store_keys(layout: ViewLayout, keys: pa.Table) -> pa.Table:
 
 
 def store_exact_keys(layout: ViewLayout, keys: pa.Table) -> pa.Table:
-    """Return the result of `store_keys` with the column `EXACT`, which tells keys with the same cells apart."""
+    """Return the cells of some key columns, and the column `EXACT`, which tells keys with the same cells apart."""
     try:
         return _build_table(layout, _store_columns(layout, keys, keys.schema.names))
     except (duckdb.ConversionException, duckdb.InvalidInputException) as error:

@@ -1,4 +1,8 @@
-"""The rows of a view as readers return them, and its keys as they are given. See `results.rows` for values and cells."""
+"""Converts the cells of a view, as Cassandra stores them, to the values that readers return; and keys to and from their cells.
+
+A cell may only approximate its value, which is then in the row's column `EXACT`. So several keys can share their cells. The name
+of a key is the unique form in which users give it: a tuple of values or texts, with ``(null)`` for null.
+"""
 
 from collections.abc import Sequence
 from functools import cache
@@ -30,7 +34,10 @@ def _narrow(kind: pa.DataType) -> pa.DataType:
 
 
 def read_values(layout: ViewLayout, cells: pa.Table, names: Sequence[str]) -> pa.RecordBatch:
-    """Return some columns of a view, at least one. `ROW` needs the cells of the ``row_columns``."""
+    """Return the values of the named columns, at least one. ``cells`` must have `EXACT`.
+
+    The name `ROW` gives a text that identifies each row. It needs the cells of the layout's ``row_columns``.
+    """
     schema = value_schema(layout)
     values = convert_for_readers(layout, restore_rows(layout, cells))
     arrays = [
@@ -49,7 +56,7 @@ def _identify_rows(layout: ViewLayout, cells: pa.Table) -> pa.ChunkedArray:
 
 
 def key_cells(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[Any, ...]]:
-    """Return the cells of keys, which are given by their names (`results.key_names`). A key without parts stays as it is.
+    """Return the cells of keys, which are given by their names. A key without parts stays as it is.
 
     Raises:
         KeyTextError: a text is no value of its column.
@@ -63,7 +70,7 @@ def key_cells(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[A
 
 
 def normalize_names(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[Any, ...]]:
-    """Return the names of keys as `name_key` gives them for their rows. Raises like `key_cells`."""
+    """Return the names of keys in the one spelling that `name_key` gives them for their rows. Raises `KeyTextError`."""
     if not any(keys):
         return [()] * len(keys)
     stored = _store_named_keys(layout, keys)

@@ -1,4 +1,7 @@
-"""Ask Kafka about topics, offsets and the members of groups. Faust is not imported, so that short commands start quickly.
+"""Kafka's admin requests, about topics, offsets and groups, and a correction of how aiokafka commits offsets.
+
+Commands and services use `KafkaAdmin` for all such requests. A ``place`` is a pair of a topic and a partition. Faust is not
+imported, so that short commands start quickly.
 
 `correct_committed_offsets` corrects three behaviours of aiokafka, for one consumer:
 
@@ -6,7 +9,7 @@
   without any partitions. aiokafka reads the partitions only, and so treats the group's offsets as never committed.
 - Kafka deletes a group's offsets a week after its last member has left (``offsets.retention.minutes``). Then a group that
   missed records could not be distinguished from a new one. Each commit therefore requests its own retention.
-- It repeats a commit for a deleted topic without end. No later commit would follow, and the service could not stop.
+- aiokafka repeats a commit for a deleted topic without end. No later commit would follow, and the service could not stop.
 
 tests/contract/test_faust_internals.py verifies the private attributes that are used here.
 """
@@ -87,7 +90,7 @@ class MissingTopicError(ProvisioningError):
 
 
 class KafkaRequestError(TransportError):
-    """Kafka has refused a request, or has not answered it. ``code`` is librdkafka's."""
+    """Kafka has refused a request, or has not answered it. ``code`` is librdkafka's error code."""
 
     def __init__(self, action: str, error: KafkaError) -> None:
         self.code = error.code()
@@ -124,18 +127,21 @@ class GroupListing:
 
 
 def partitions_of(counts: Mapping[str, int]) -> list[PartitionId]:
-    """Return all partitions of topics with these numbers of partitions."""
+    """Return every (topic, partition) pair, given the number of partitions of each topic."""
     return [(topic, partition) for topic, count in counts.items() for partition in range(count)]
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class KafkaAdmin:
-    """Requests that change nothing. They block, and raise `KafkaRequestError`. Provisioning uses ``client`` directly."""
+    """Reads metadata and offsets, alters the settings of topics, and deletes records and groups.
+
+    Requests block, and raise `KafkaRequestError`. Provisioning, which creates topics, uses ``client`` directly.
+    """
 
     client: AdminClient
     brokers: str
     timeout_seconds: float = ANSWER_SECONDS
-    #: For further clients.
+    #: The settings, for the requests that need connections of their own.
     kafka: KafkaSettings | None = field(default=None, repr=False)
 
     @classmethod
@@ -150,7 +156,7 @@ class KafkaAdmin:
 
     @property
     def clients(self) -> Clients:
-        """The clients and clocks of its settings."""
+        """The client factories and clocks in the settings, which tests can replace."""
         return DEFAULT_CLIENTS if self.kafka is None else self.kafka.clients
 
     def metadata(self) -> ClusterMetadata:
@@ -194,7 +200,7 @@ class KafkaAdmin:
         return MissingTopicError(f"topic {topic} does not exist", hint=CREATION_HINT)
 
     def topic_shapes(self, topics: Collection[str]) -> dict[str, TopicShape]:
-        """Return the shapes of those topics that exist."""
+        """Return the id and the number of partitions of those topics that exist."""
         shapes = {}
         for topic, answer in self._describe_topics(topics).items():
             with kafka_errors(f"describe topic {topic}", KafkaError.UNKNOWN_TOPIC_OR_PART):
@@ -240,7 +246,7 @@ class KafkaAdmin:
             self.client.incremental_alter_configs([resource], request_timeout=self.timeout_seconds)[resource].result()
 
     def delete_records_before(self, offsets: Mapping[PartitionId, int]) -> None:
-        """Let each partition begin at an offset, unless it begins later."""
+        """Delete the records of each partition that are before the given offset."""
         starts = [TopicPartition(*place, offset) for place, offset in offsets.items()]
         for start, deletion in self.client.delete_records(starts, request_timeout=self.timeout_seconds).items():
             with kafka_errors(f"delete records of topic {start.topic}"):
@@ -303,7 +309,7 @@ class KafkaAdmin:
         return protocols
 
     def read_share_offsets(self, group: str, places: Collection[PartitionId]) -> dict[PartitionId, int]:
-        """Return where a share group continues, in those of some partitions that it reads."""
+        """Return the first unacknowledged offset of a share group (KIP-932), in each of ``places`` that the group reads."""
         assert self.kafka is not None
         with kafka_errors(f"read the offsets of share group {group}"):
             return request_share_offsets(self.kafka, group, places, self.timeout_seconds)
@@ -371,7 +377,7 @@ def verify_topics(kafka: KafkaSettings, expected: Mapping[str, int | None]) -> d
 
 
 def partition_counts(kafka: KafkaSettings, topics: set[str]) -> dict[str, int]:
-    """Return the number of partitions of topics that must exist; see `KafkaAdmin.partition_counts`."""
+    """Return the number of partitions of each topic. Raises `ProvisioningError` if a topic is missing or hidden."""
     return KafkaAdmin.connect(kafka).partition_counts(topics)
 
 
@@ -381,12 +387,14 @@ def count_partitions(kafka: KafkaSettings, topic: str) -> int:
 
 
 def existing_topics(kafka: KafkaSettings) -> frozenset[str]:
-    """Return the topics that exist and that the user may see; see `KafkaAdmin`."""
+    """Return the topics that exist and that the user may see."""
     return frozenset(KafkaAdmin.connect(kafka).metadata().topics)
 
 
 def probe_kafka(kafka: KafkaSettings, timeout_seconds: float, step_seconds: float) -> dict[str, str] | None:
     """Request metadata, with TLS and login. Return None if a broker answers, or else librdkafka's errors by name.
+
+    The first request may take ``step_seconds``. While no error arrives, each further request gets twice the time.
 
     Raises:
         FluvialError: the settings are unusable, or there is no OAuth token.
@@ -425,7 +433,10 @@ def correct_committed_offsets(coordinator: Any) -> None:
 async def _commit_existing(
     coordinator: Any, commit: Callable[..., Awaitable[None]], assignment: Any, offsets: Mapping[Any, Any]
 ) -> None:
-    """Leave out the partitions that neither the coordinator nor the metadata know. Their return causes a rebalance."""
+    """Commit offsets. If a topic is unknown, repeat the commit without the partitions that the metadata lacks too.
+
+    If those partitions appear again, that causes a rebalance.
+    """
     try:
         await commit(assignment, offsets)
     except UnknownTopicOrPartitionError:
@@ -436,7 +447,7 @@ async def _commit_existing(
 
 
 async def _corrected(coordinator: Any, send: Callable[[Any], Awaitable[Any]], request: Any) -> Any:
-    """Send a request to the coordinator.
+    """Send a request to the coordinator. Give a commit our retention, and check the top-level error of an offset fetch.
 
     Raises:
         KafkaError: the response is an error. aiokafka retries where that is possible.

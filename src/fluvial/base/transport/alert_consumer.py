@@ -1,4 +1,8 @@
-"""The consumer of the notifier: it hands out single alerts, and commits each partition up to its first unfinished one."""
+"""The consumer of the notifier: it hands out single alerts, and commits each partition up to its first unfinished one.
+
+The notifier is the service that posts alerts to a webhook. Its deliveries end in any order, so a `FinishedPrefix` for each
+partition tracks the offset before which all alerts are finished.
+"""
 
 import asyncio
 import logging
@@ -29,14 +33,17 @@ type AlertRecord = ConsumerRecord
 
 @dataclass(frozen=True, slots=True)
 class PendingAlert:
-    """A fetched record, and the finished offsets of its partition when it was fetched."""
+    """A fetched alert, and the tracker of its partition in which the alert is marked as finished."""
 
     record: AlertRecord
     prefix: FinishedPrefix
 
 
 class AlertDeliverer(Protocol):
-    """Takes fetched alerts, and marks each one as finished in its ``prefix``. `AlertDelivery` implements it."""
+    """Delivers fetched alerts, and marks each one as finished in its ``prefix``. `AlertDelivery` implements it.
+
+    `put` queues an alert, `run` delivers until it is cancelled, and `drain` lets the current requests finish at shutdown.
+    """
 
     async def put(self, waiting: PendingAlert) -> None: ...
     async def run(self) -> None: ...

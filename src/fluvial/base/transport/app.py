@@ -1,5 +1,8 @@
 """`batch_app`: a Faust app whose agents receive whole record batches, with every option set for exact recovery.
 
+Workers and sinks are such apps. An agent is a Faust coroutine that processes the stream of a topic. To drain is to let the agents
+finish their current batches, hand over the state and commit, before a rebalance or a stop.
+
     app = batch_app(
         "fluvial-worker", settings.kafka,
         topics=[BatchTopic("iot.readings", partitions=4)],
@@ -94,7 +97,8 @@ AUTO = "auto"
 # How long a stop waits for services that are starting.
 FINISH_START_SECONDS = 10.0
 EARLY_COMMIT_SECONDS = 1.0
-# One change reaches the views of a service in several steps, and a reader waits for the commit of the last.
+# A service with views may make this many early commits in quick succession. One change reaches its views in several steps, and a
+# reader waits for the commit of the last step.
 VIEW_COMMIT_BURST = 8
 _UNLIMITED_SECONDS = 7 * 86_400.0
 _TOKEN = re.compile(r"[0-9a-f]{8}")
@@ -113,8 +117,8 @@ class FetchOptions:
     """Limits of fetches, per partition and per request.
 
     The broker responds when ``min_bytes`` are available, or after ``wait_ms``; in a busy process, after up to
-    ``longest_wait_ms`` (`FetchPace`). This delays live records, but a small batch takes almost as much CPU time as one of a
-    thousand records. After ``idle_after_seconds`` without records, it responds at the first one.
+    ``longest_wait_ms`` (chosen by `FetchPace`). This delays live records, but a small batch takes almost as much CPU time as one
+    of a thousand records. After ``idle_after_seconds`` without records, the broker responds at the first one.
     """
 
     partition_bytes: int
@@ -206,16 +210,16 @@ class BatchApp(faust.App):  # type: ignore[misc]
     batch_topic_names: set[str]
     positions: Positions | None = None
     on_revoked: Revoked | None = None
-    #: Returns the metadata that is committed with the offset of a partition, in at most so many bytes.
+    #: Takes a partition and a size limit in bytes, and returns the metadata that is committed with the partition's offset.
     describe_commit: Callable[[TP, int], str] | None = None
-    #: Returns `CommitNotes.horizon_ms`.
+    #: Returns the time (epoch ms) before which the events of a partition's table have expired. It is committed too.
     find_horizon: Callable[[TP], int] | None = None
-    #: That of the deployment which the service follows. It is committed too, and `fluvial apply` waits for it.
+    #: The revision of the deployment record that the service follows. It is committed too, and `fluvial apply` waits for it.
     revision: int = 0
-    #: What these two know is committed as well; see `commit_notes`.
+    #: The partitions that are paused at bad records, and the failing background tasks. Both are reported in commit metadata.
     pauses: "Pauses | None" = None
     list_failures: "Callable[[], list[LastingFailure]]" = list
-    #: Commits before the next timer. Commands, readers and corrections of alerts wait for commits.
+    #: Fire it to commit before the next regular commit is due. Commands, readers and corrections of alerts wait for commits.
     early_commit: Trigger
     gaps: GapPolicy = GapPolicy()
     kafka: KafkaSettings = KafkaSettings()
@@ -224,17 +228,18 @@ class BatchApp(faust.App):  # type: ignore[misc]
     buffered_batches: int = 8
     stall_seconds: float = 120.0
     failure: BaseException | None = None
-    #: The number of assignments, and for how many seconds the most delayed partition has had waiting records but no progress.
+    #: The number of partition assignments that this member has received.
     assignments: int = 0
+    #: For how long the most delayed partition has had waiting records but no progress.
     standing_seconds: float = 0.0
-    #: Topics whose slow work has advanced without acknowledging anything. The watchdog empties it.
+    #: Topics whose slow work has advanced without acknowledging anything. The watchdog for stalls clears the set.
     advancing_topics: set[str]
-    #: The topics and numbers of partitions that may fill a whole response; see `FetchOptions.request_bytes`.
+    #: The (topic, partition) pairs that may fill a whole fetch response, beyond the usual limit for one partition.
     wide_partitions: set[tuple[str, int]]
     #: Whether a regular stop leaves the group. A static member that does not leave keeps its partitions for the session.
     leaves_group: bool = True
     instance_id: str | None = None
-    #: What would give work to a member without partitions.
+    #: The advice that a member without partitions logs, on how to give it work.
     standby_hint: str = "use topics with more partitions (docs/reference/sizing.md)"
     #: Kafka's ids of the topics, as of the last assignment. A recreated topic has another id.
     topic_ids: Mapping[str, str] = {}
@@ -430,7 +435,7 @@ def batch_app(
     unheld batch. What it acknowledges is still committed. It may take ``drain_seconds``.
 
     ``instance_id`` makes the membership static: a restart within ``kafka.session_seconds`` keeps the partitions without a
-    rebalance. "auto" uses an id that is free on this machine (see `fluvial.base.transport.app`). A static member that is
+    rebalance. "auto" uses an id that is free on this machine (a `MemberId`). A static member that is
     stopped leaves the group, unless ``app.leaves_group`` was set to false because it will be restarted; one that failed stays.
     ``web_port`` None means no web server. ``fetch_bytes`` limits a fetch per partition, ``buffered_batches`` the number of
     fetched batches that wait for an agent.

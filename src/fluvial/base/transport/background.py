@@ -1,6 +1,8 @@
-"""The timers and triggers of a worker or sink. All are registered here, because Faust stops an app whose timer fails.
+"""Registers the background tasks of a worker or sink, so that their failures are logged instead of ending the service.
 
-Work whose failure makes rows wrong calls ``app.fail_stop`` itself.
+A task runs at intervals (a timer), or soon after it is requested (a trigger). Faust stops an app whose timer fails, so each task
+runs in a guard: a `Housekeeping`, which catches, logs and remembers its errors. A task whose failure would make rows wrong calls
+``app.fail_stop`` itself.
 """
 
 import asyncio
@@ -26,7 +28,11 @@ Work = Callable[[], Awaitable[object]]
 
 
 class BackgroundTasks:
-    """Runs the tasks of one app as `Housekeeping`. Metrics have a task's name, and messages its consequence."""
+    """The background tasks of one app.
+
+    The ``name`` of a task labels its metric. Its ``consequence`` says in log messages what a failure means for the user. Timers
+    whose names are in ``omitted_names`` never run.
+    """
 
     def __init__(self, app: "BatchApp", clock: Callable[[], float], omitted_names: Collection[str] = ()) -> None:
         self._omitted_names = omitted_names
@@ -36,7 +42,7 @@ class BackgroundTasks:
         app.list_failures = self.list_failures
 
     def repeat(self, name: str, seconds: float, work: Work, consequence: str) -> None:
-        """Do some work at intervals, unless the task is omitted."""
+        """Run ``work`` every ``seconds``, unless the task is omitted."""
         if name in self._omitted_names:
             return
         housekeeping = self.add_guard(name, consequence)
@@ -52,7 +58,7 @@ class BackgroundTasks:
         self._app.timer(seconds, name=f"fluvial.{name}")(attempt)
 
     def add_trigger(self, name: str, pause_seconds: float, work: Work, consequence: str) -> Trigger:
-        """Return a trigger for some work. It fires again after a failure."""
+        """Return a trigger that runs ``work`` when it is fired, with a pause between runs. A failure fires it again."""
         housekeeping = self.add_guard(name, consequence)
 
         async def attempt() -> None:
@@ -67,16 +73,16 @@ class BackgroundTasks:
         return trigger
 
     def add_guard(self, name: str, consequence: str) -> Housekeeping:
-        """Return the guard of a task that has a schedule of its own."""
+        """Register and return the guard of a task. A task with a schedule of its own calls this directly."""
         self._guards[name] = Housekeeping(log, consequence, self._clock)
         return self._guards[name]
 
     def list_failures(self) -> list[LastingFailure]:
-        """Return the lasting failures of all tasks."""
+        """Return the failures of all tasks that have been repeating for a while."""
         return [failure for guard in self._guards.values() for failure in guard.list_lasting_failures()]
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Return the metric."""
+        """Yield the metric that says for how long each task has been failing."""
         group = str(self._app.conf.id)
         seconds = {
             (group, name, failure.subject): failure.seconds

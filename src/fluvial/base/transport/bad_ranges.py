@@ -1,4 +1,8 @@
-"""A *bad range* has so many invalid records that its partition is paused, until they are valid or an operator passes them."""
+"""A *bad range* has so many invalid records that its partition is paused, until they are valid or an operator passes them.
+
+A few invalid records only become dead letters. Workers, sinks and copiers raise `BadRangeError` when the limit on dead letters is
+exceeded. An operator passes the range with `fluvial dead-letters discard --bad-range`, which lifts the limit for it.
+"""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -7,7 +11,7 @@ from fluvial.errors import DeadLetterLimitError
 
 
 class RecordPlace(NamedTuple):
-    """Where its producer has written a record, and its timestamp in epoch ms."""
+    """The partition and offset at which a producer has written a record, and the record's timestamp in epoch ms."""
 
     partition: int
     offset: int
@@ -19,13 +23,16 @@ class BadRange:
     """The part of a bad range that a service has read.
 
     Attributes:
-        topic: as in dead letters. That of a table even if tasks read its records, and ``TOPIC.source`` for an external one.
+        topic: the name that dead letters have as their origin. It is the table's own topic, even if the records were read from a
+            task topic, and ``TOPIC.source`` for an external topic.
         first: the first record with the most frequent error. The pause lasts for as long as this one is bad.
         last: the last bad record that was read. Further ones may follow.
         excess: says which limit is exceeded.
-        error: that of ``first``.
-        read_offset: where the service reads ``first``. In a task topic, that is the offset of its pack.
-        limits: the ratio and the run that were in force. With others, a service judges the range again.
+        error: the type and the message of the error of ``first``.
+        read_offset: the offset at which the service reads ``first``. In a task topic, that is the offset of the pack (the record
+            that bundles many records of the table) that contains it.
+        limits: the limits that were in force, on the share of bad records and on consecutive bad records. A service with other
+            limits judges the range again.
     """
 
     topic: str

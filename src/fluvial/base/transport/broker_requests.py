@@ -44,7 +44,7 @@ class Uuid:
 
 
 def define_struct(*fields: tuple[str, Any]) -> Any:
-    """Return the schema of a structure in a flexible version of a request. None of its tagged fields is needed."""
+    """Return the schema of a structure in a "flexible" version of Kafka's protocol (KIP-482), without any tagged fields."""
     return Schema(*fields, tagged_fields=())
 
 
@@ -59,7 +59,7 @@ def ask_broker(kafka: KafkaSettings, address: tuple[str, int], request: Any, tim
 
 
 def ask_coordinator(kafka: KafkaSettings, group: str, request: Any, timeout_seconds: float) -> Any:
-    """Return the response of the current coordinator of a group, which any broker names."""
+    """Ask a bootstrap broker for the current coordinator of a group, send the request there, and return the response."""
 
     async def ask() -> Any:
         options = _build_options(kafka, timeout_seconds)

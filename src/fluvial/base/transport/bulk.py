@@ -1,5 +1,8 @@
 """A publisher that runs no Python code for a record that Kafka acknowledges.
 
+The gateway uses it to save CPU time. A chunk is a group of records that were handed to the producer together, and they share one
+callback for their delivery reports.
+
 With ``delivery.report.only.error``, confluent-kafka calls a record's callback only if the record fails. It has to keep the
 callback for as long as that can happen. So when the callback of a chunk is freed, all records that it has not been called for
 are acknowledged. Purged and expired records count as failed, and a callback that leaks acknowledges nothing.
@@ -42,7 +45,7 @@ class BulkProducerThread(ProducerThread):
 
 
 class BulkPublisher(Publisher):
-    """A `Publisher` that needs less CPU time for each record, but may leave `Delivery.broker_ms` None."""
+    """A `Publisher` that needs less CPU time for each record, but may not learn the broker's timestamp of a delivery."""
 
     def _new_producer(self) -> ProducerThread:
         return super()._new_producer() if self._gapless else BulkProducerThread(self._options)

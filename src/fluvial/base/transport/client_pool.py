@@ -26,7 +26,13 @@ class _IdleClients:
 
 @dataclass(frozen=True)
 class Lease:
-    """The exclusive use of a client. If it ``is_reused``, it may have outdated metadata of topics."""
+    """The exclusive use of one client of a pool. It is unrelated to the lease with which a command changes a deployment.
+
+    Attributes:
+        is_reused: whether the client has had an earlier user. It may then have outdated metadata of topics.
+        key: what the client is filed under when it is released.
+        find_pool: returns the idle clients to which it goes back; None if these were dropped, or the pool is not enabled.
+    """
 
     client: Any
     is_reused: bool = False
@@ -44,7 +50,7 @@ class Lease:
 
 
 class ClientPool:
-    """Clients that nobody uses at present. Thread-safe. It only keeps any while it is `enabled`."""
+    """Keeps idle clients for reuse, but only inside an `enabled` block. Thread-safe."""
 
     def __init__(self, reuse_seconds: float = REUSE_SECONDS) -> None:
         self._reuse_seconds = reuse_seconds
@@ -69,7 +75,7 @@ class ClientPool:
                 self._drop_clients()
 
     def lease(self, key: Hashable, connect: Callable[[], Any]) -> Lease:
-        """Return an idle client, or else a new one. Those with equal keys must be interchangeable."""
+        """Return an idle client, or else a new one from ``connect``. Clients with equal keys must be interchangeable."""
         with self._lock:
             idle = self._idle
             if idle is None and self._open_blocks:
@@ -86,5 +92,5 @@ class ClientPool:
 
 # Commands enable it. The library does not, because its caller may fork.
 CLIENT_POOL = ClientPool()
-# For copies of topics. Reading one may take longer than a client is kept.
+# Holds in-memory copies of checkpoint topics instead of clients. Reading such a topic may take longer than a client is kept.
 TOPIC_POOL = ClientPool(reuse_seconds=120.0)

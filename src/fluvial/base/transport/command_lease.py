@@ -1,5 +1,9 @@
 """The lease that lets one command at a time change a deployment.
 
+The holder appends records with its name to the lease topic, each as a compare-and-set on the end of that topic. To fence a
+transactional id is to begin a new epoch of it, after which Kafka refuses the writes of earlier producers with that id. A
+successor is the command that takes the lease next. A holder takes these steps:
+
     acquire    wait until the lease is free, or its holder has been silent for ``kafka.session_seconds``. Then take it, and
                fence the transactional id that all commands share
     renew      every second
@@ -31,12 +35,12 @@ from fluvial.settings import Settings
 log = logging.getLogger(__name__)
 
 RENEWAL_SECONDS = 1.0
-# A renewal permits changes for this share of ``kafka.session_seconds``. The rest is their time to arrive.
+# A renewal permits changes for this share of ``kafka.session_seconds``. The rest is time for a change to arrive.
 TRUSTED_SHARE = 1 / 3
-# As long as a publisher waits for Kafka.
+# How long `require` retries while Kafka does not answer. A publisher waits just as long.
 OUTAGE_SECONDS = 120.0
 COORDINATOR_SECONDS = 30.0
-# So long do commands that only read wait for a sign of life.
+# How long a command that only reads waits for a renewal, to tell whether the holder is still running.
 GLANCE_SECONDS = 3.0
 WRITE_ATTEMPTS = 3
 
@@ -112,7 +116,7 @@ class CommandLease:
         self.require()
         with kafka_errors(f"use the transactional id {self._transactional_id}"):
             producer = open_producer(self._kafka, librdkafka_producer_config(self._kafka) | options)
-            for _ in range(START_LOOKUPS):  # see `ProducerThread._speed_up_start`
+            for _ in range(START_LOOKUPS):  # after these lookups, librdkafka asks for its producer id without a delay
                 with suppress(KafkaException):
                     producer.list_topics(self._topic.name, timeout=START_LOOKUP_SECONDS)
             producer.init_transactions(COORDINATOR_SECONDS)
@@ -145,17 +149,17 @@ class CommandLease:
         """Store values by key in the first partition of a topic, all or none.
 
         Raises:
-            LeaseLostError: see `renew`. If they are stored, the successor has seen them.
+            LeaseLostError: see `renew`. If the values were stored nevertheless, the successor has seen them.
         """
         for attempts_left in reversed(range(WRITE_ATTEMPTS)):
-            # Each transaction has an epoch of its own, so no late request can end the next one; see `transactions`.
+            # Each transaction has an epoch of its own, so that a late request to end it cannot end the next transaction.
             producer = self.fence_others()
             # Whoever takes the lease after this renewal fences that epoch.
             self.renew()
             try:
                 _commit(producer, topic, values)
             except KafkaRequestError as error:
-                # A previous holder may have woken up, and fenced this one before it noticed its loss.
+                # A previous holder may have woken up, and fenced this one before it noticed that it had lost the lease.
                 if error.is_denied or not attempts_left:
                     raise
             else:

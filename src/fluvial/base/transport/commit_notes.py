@@ -1,9 +1,12 @@
-"""What a service says about itself in the metadata of its commits: a partition's bad range and horizon, and failing tasks.
+"""Encodes and reads the notes that a service adds to the metadata of its committed offsets.
 
-Every service may commit, and whoever shows its lag reads the commits anyway. They also outlast restarts and rebalances.
+Notes report the bad range (a run of invalid records) at which a partition is paused, the horizon of its table, and the background
+tasks that keep failing. Commits suit this because every service may commit, commands that show consumer lag read them anyway, and
+they outlast restarts and rebalances.
 
-Notes follow all other metadata, as compressed JSON in Base85. The positions of views end in the same encoding, so their
-readers take the notes for further bytes after the compressed data, and ignore them.
+Notes follow all other metadata, as compressed JSON in Base85. The metadata before them may have the positions of a worker's
+views, which end in the same encoding. A reader of those positions takes the notes for surplus bytes after its compressed data,
+and ignores them.
 """
 
 import base64
@@ -15,7 +18,7 @@ from functools import lru_cache
 from fluvial.base.diagnostics.housekeeping import LastingFailure
 from fluvial.base.transport.bad_ranges import BadRange, RecordPlace
 
-# Two groups of Base85, with the version of the format.
+# Begins the notes, and has the version of their format. It is itself valid Base85: two groups of five characters.
 _SEPARATOR = "!!notes1!!"
 _GROUP_LENGTH = 5
 # What a decoder of Base85 assumes after an incomplete group.
@@ -23,7 +26,7 @@ _PADDING = "~"
 # confluent-kafka takes metadata for a C string, and would read beyond its end.
 _TERMINATOR = "\0"
 MAX_ERROR_LENGTH = 400
-# The consequence of the one failure that commands look for.
+# The `LastingFailure.consequence` of failed checkpoints. Commands recognise that failure by this text.
 NO_CHECKPOINT = "cannot write a checkpoint"
 
 
@@ -59,7 +62,10 @@ def encode_notes(notes: CommitNotes, max_bytes: int) -> str:
 
 
 def append_notes(metadata: str, encoded_notes: str) -> str:
-    """Return other metadata with notes. It is no longer than both together."""
+    """Return the metadata of a commit followed by the result of `encode_notes`. It is no longer than both together.
+
+    Of the padding at the start of the notes, it keeps what completes the last Base85 group of the metadata.
+    """
     if not encoded_notes:
         return metadata
     metadata = metadata.removesuffix(_TERMINATOR)

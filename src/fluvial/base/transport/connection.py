@@ -27,9 +27,9 @@ from fluvial.base.tls import client_tls
 from fluvial.errors import FluvialError, SettingsError, TransportError
 from fluvial.settings import KafkaSettings, RegistrySettings
 
-# librdkafka requests a new token after 80 % of the lifetime. By then, this one must have been replaced.
+# A token is reused for this share of its lifetime. librdkafka asks for a new one after 80 %, so this must be less.
 REUSED_SHARE = 0.75
-# If the endpoint does not report a lifetime.
+# The lifetime of a token for which the endpoint reports none.
 DEFAULT_LIFETIME_SECONDS = 300.0
 TIMEOUT_SECONDS = 10.0
 CONNECT_SECONDS = 2.0
@@ -59,7 +59,7 @@ class TokenSource:
         """Return a token. Blocking.
 
         Raises:
-            TransportError: there is none.
+            TransportError: the endpoint or the function has not issued one.
         """
         with self._lock:
             now = self._clock()
@@ -158,7 +158,7 @@ def client_credentials(settings: KafkaSettings | RegistrySettings, section: str)
 
 
 def _trusted(ca: str | None) -> ssl.SSLContext:
-    """Trust public CAs and the server's own: companies often use theirs for the token endpoint, too."""
+    """Trust public CAs, and the CA of Kafka or the registry: companies often use that for the token endpoint, too."""
     import httpx
 
     context = httpx.create_ssl_context()
@@ -172,6 +172,7 @@ def _no_token(source: str, reason: str) -> TransportError:
 
 
 def _provider(name: str) -> Callable[[], AccessToken]:
+    """Import a user's function that returns a token and its expiry in epoch ms. Return a function that calls it."""
     module_name, _, function_name = name.rpartition(":")
     hint = "kafka.oauth_token_provider is module:function or file.py:function"
     try:

@@ -1,5 +1,15 @@
 """Faust's transport ``kafka+batch://``: batch topics, explicit positions, exact acknowledgements, drains with a time limit.
 
+Workers and sinks read Kafka through it. The terms:
+
+- A batch topic delivers all that one fetch returned for a partition as one message, a `FetchedBatch`.
+- A position is the next offset to read. The app may choose it, for example from a checkpoint, instead of the committed offset.
+- The finished prefix of a partition is the range of offsets before its first unacknowledged message. Only that is committed.
+- An agent holds a batch to acknowledge it later than at its request for the next one.
+- A drain precedes each rebalance and stop: agents finish their messages, the app hands over (stores) its state, and the offsets
+  are committed.
+- ``app.fail_stop`` ends the service without any further commit.
+
 `Consumer` delivers fetched batches, `AckOnResume` is the stream in which an agent gets and acknowledges them.
 
 Group membership, heartbeats, the producer and per-event topics are the stock driver's. aiokafka runs in a
@@ -53,7 +63,7 @@ _SKIPPED = object()
 
 
 class Consumer(stock.Consumer):  # type: ignore[misc]
-    """The worker's consumer, in the app's event loop."""
+    """The consumer of a worker or sink. It runs in the app's event loop."""
 
     RebalanceListener = RebalanceListener
 
@@ -66,7 +76,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         self.frozen = False
         #: The metadata of each partition's running or last commit.
         self.commit_metadata: dict[TP, str] = {}
-        #: It falls when Kafka refuses a commit for its size.
+        #: The size limit of that metadata. It is lowered when Kafka refuses a commit as too large.
         self.max_metadata_bytes = MAX_METADATA_BYTES
         #: Whether its last assignment was empty.
         self.is_standby = False
@@ -85,7 +95,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
 
     @property
     def has_joined(self) -> bool:
-        """Whether it has got its first assignment."""
+        """Whether this member has received its first assignment."""
         return self._generation is not None
 
     async def rejoin(self, switch_topics: Callable[[], None]) -> None:
@@ -194,14 +204,14 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         return positions
 
     async def seek(self, partition: TP, offset: int) -> None:
-        """Seek one partition. What was delivered of it before no longer counts."""
+        """Seek one partition. Acknowledgements of its earlier deliveries are ignored from now on."""
         tp = ensure_TP(partition)
         self.prefixes[tp] = FinishedPrefix(offset)
         self._committed_offset[tp] = None
         await super().seek(tp, offset)
 
     def stop_partition(self, tp: TP) -> None:
-        """Fetch nothing of a partition until `rewind_partition` or the next assignment, whatever resumes partitions."""
+        """Fetch nothing of a partition until `rewind_partition` or the next assignment, even if Faust resumes it."""
         self._thread.move_partition(tp, None)
 
     def rewind_partition(self, tp: TP) -> None:
@@ -249,6 +259,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         return self.prefixes[tp].committable
 
     def _should_commit(self, tp: TP, offset: int) -> bool:
+        """Build a partition's commit metadata, and return whether that or the offset has changed since the last commit."""
         max_bytes = self.max_metadata_bytes - len(add_revision("", self.app.revision))
         notes = encode_notes(collect_notes(self.app, tp), max_bytes * 3 // 4)
         description = self.app.describe_commit(tp, max_bytes - len(notes)) if self.app.describe_commit else ""
@@ -259,7 +270,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         return bool(offset != self._committed_offset[tp])
 
     async def _add_gap(self, tp: TP, offset_from: int, offset_to: int) -> None:
-        """Do nothing: a delivery covers the gap before it."""
+        """Do nothing: acknowledging a message also finishes the unused offsets before it."""
 
     async def force_commit(self, topics: Any = None, start_new_transaction: bool = True) -> bool:
         """Commit the finished prefixes, unless the worker is failing."""
@@ -297,7 +308,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         return not any(channel.queue.full() for channel in self.app.topics._topic_name_index.get(message.topic, ()))
 
     def _get_active_partitions(self) -> set[TP]:
-        """Faust would check the type of each partition at every call."""
+        """Return the partitions to fetch. Faust's own method would check the type of each partition at every call."""
         active: set[TP] = self._active_partitions or super()._get_active_partitions()
         return active
 
@@ -477,7 +488,10 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
 
 
 def collect_notes(app: Any, tp: TP) -> CommitNotes:
-    """Return what an app commits with a partition. Its failures go with the first of its partitions."""
+    """Return the notes for a partition's commit metadata: its bad range, its horizon and the app's failing tasks.
+
+    Only the first of the app's partitions reports the failing tasks.
+    """
     failures = app.list_failures()
     has_failures = failures and tp == min(app.consumer.prefixes, default=tp)
     bad_range = app.pauses.find_bad_range(tp) if app.pauses else None
@@ -649,7 +663,10 @@ class FailStopAgent(faust.Agent):  # type: ignore[misc]
 
 
 class BatchConductor(Conductor):  # type: ignore[misc]
-    """Leaves later batch topics to `Consumer.rejoin`. Faust would hold up all assignments for 45 s, and then subscribe."""
+    """Faust's dispatcher of messages to topics, changed so that adding a batch topic to a running app does not subscribe.
+
+    `Consumer.rejoin` does that. Faust would hold up all assignments for 45 s, and then subscribe.
+    """
 
     def add(self, topic: Any) -> None:
         """Register the channel of an agent."""

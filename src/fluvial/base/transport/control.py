@@ -16,9 +16,10 @@ from fluvial.base.transport.reading import open_log_reader, read_batches
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 
-# So many offsets at the end are searched first; aborted transactions may require more.
+# `read_last` first searches this many offsets at the end of the topic; aborted transactions may require more.
 TAIL_OFFSETS = 16
-# Kafka aborts the transaction of a killed command after ``kafka.request_timeout_seconds``, and looks for it every ten seconds.
+# Kafka aborts the transaction of a killed command after ``kafka.request_timeout_seconds``, and checks that every ten seconds.
+# A write waits this much longer than that timeout for open transactions to end.
 ABORT_SECONDS = 30.0
 POLL_SECONDS = 0.5
 
@@ -27,7 +28,7 @@ POLL_SECONDS = 0.5
 class ControlTopic[T]:
     """A control topic and the format of its values. Methods raise `TransportError`, and all but `read_last` block.
 
-    A missing topic counts as empty, unless it ``is_required``: deployments of earlier releases lack some.
+    A missing topic counts as empty, unless it ``is_required``: deployments of earlier releases lack some control topics.
     Readers get no records behind an open transaction. So if the topic ``has_transactions``, writes wait for their end.
     """
 
@@ -74,7 +75,11 @@ class ControlTopic[T]:
             self._wait_for_transactions()
 
     def write_fenced(self, values: Mapping[str, T]) -> None:
-        """Like `write`, for a command with the lease. Raises `LeaseLostError` if another one has taken that."""
+        """Store values by key in a transaction, and return when readers get them.
+
+        Only a command that holds the lease of the deployment may call it. Raises `LeaseLostError` if another command has taken
+        over.
+        """
         write_fenced(self.name, {key: self.encode(value) for key, value in values.items()})
         self._wait_for_transactions()
 

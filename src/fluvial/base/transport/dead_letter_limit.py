@@ -1,6 +1,10 @@
 """Limits the dead letters of a partition. If most records are bad, a schema, a declaration or a producer is at fault.
 
-The limit only decides when a batch is processed, never what becomes of it. So output stays a function of the log.
+Workers, sinks and copiers count each batch here before they process it. A bad record is one that would become a dead letter.
+Records that exceed the limit are a bad range, at which the partition pauses, until they are valid or an operator passes them
+(exempts them from the limit). A suspect batch is mostly bad but still within the limit: the reader then checks the following
+batches before it processes that one. The limit only decides when a batch is processed, never what becomes of it. So output stays
+a function of the log.
 """
 
 import sys
@@ -31,7 +35,11 @@ MIN_FIRST_SUSPECT_RECORDS = 3
 
 @dataclass(frozen=True, slots=True)
 class CheckedRecords:
-    """A batch, and the errors of its bad records in their order. In a task topic, ``records`` are those of ``packed``."""
+    """A batch, and the errors of its bad records in their order.
+
+    A task topic has packs, each of which bundles many records of a table. Then ``packed`` describes these, and ``records`` are
+    the unpacked records, whose offsets are that of their pack, shifted by `SLOT_BITS`, plus their index in the pack.
+    """
 
     records: RecordColumns
     errors: Sequence[RowError]
@@ -51,7 +59,7 @@ class CheckedRecords:
         return int(self.records.offset[row]) >> self._slot_bits
 
     def locate(self, rows: I64) -> tuple[I64, I64, I64]:
-        """Return the parts of the `RecordPlace` of some records."""
+        """Return the partitions, offsets and timestamps that some records have in the topic to which they were first written."""
         timestamps = self.records.timestamp[rows]
         if self.packed is None:
             return np.full(len(rows), self.records.partition), self.records.offset[rows], timestamps
@@ -64,7 +72,7 @@ class CheckedRecords:
 
 
 class SuspectBatchError(Exception):
-    """A batch is within the limit, but may begin a bad range; see `look_ahead`. Nothing of it was processed or counted."""
+    """A batch is within the limit, but may begin a bad range. Nothing of it was processed or counted."""
 
     def __init__(self, batch: CheckedRecords) -> None:
         super().__init__()
@@ -73,7 +81,13 @@ class SuspectBatchError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class _Window:
-    """How many records were counted, the numbers of the recent bad ones among them, and how many bad ones they end with."""
+    """A sliding window over the last `RECENT_RECORDS` records of a partition.
+
+    Attributes:
+        records: how many records were counted so far. They are numbered from 0.
+        bad_numbers: the ascending numbers of the recent bad records.
+        last_run: the number of consecutive bad records at the end.
+    """
 
     records: int = 0
     bad_numbers: I64 = field(default_factory=lambda: np.zeros(0, np.int64))
@@ -85,7 +99,7 @@ class _Window:
         return bool(len(self.bad_numbers) and self.bad_numbers[-1] >= self.records - RECENT_RECORDS)
 
     def extend(self, records: int, bad_rows: I64) -> tuple[Self, int, int]:
-        """Return the window after a batch, its longest run, and the most bad records in any `RECENT_RECORDS`."""
+        """Return the window after a batch, the longest run of bad records, and the most bad records in any `RECENT_RECORDS`."""
         total = self.records + records
         if not len(bad_rows):
             return type(self)(total, self.bad_numbers, 0 if records else self.last_run), 0, 0
@@ -104,11 +118,13 @@ _NO_ROWS = np.zeros(0, np.int64)
 
 
 class DeadLetterLimit:
-    """Refuses the batches of one partition from ``run`` consecutive bad records on, or above a ``ratio`` of the last 10,000.
+    """Refuses a batch of one partition at ``run`` consecutive bad records, or if over a ``ratio`` of the last 10,000 are bad.
 
     Attributes:
-        bad_range: the one at which it refuses, however few of its records a batch has.
-        examined_before: no batch up to this offset is suspect. Only a reader that can look ahead lowers it.
+        bad_range: the range at which the partition is paused, or None. A batch in which the first record of that range is still
+            bad is refused, however few other bad records it has.
+        examined_before: no batch that ends at or before this offset is suspect. At first it is the maximum, and only a reader
+            that can check the following batches lowers it.
     """
 
     def __init__(self, *, ratio: float, run: int, passed: PassedRanges = NOTHING_PASSED) -> None:
@@ -120,16 +136,16 @@ class DeadLetterLimit:
         self.examined_before = sys.maxsize
 
     def restore(self, bad_range: BadRange) -> None:
-        """Continue the pause of an earlier process, unless that had other limits."""
+        """Continue the pause of an earlier process, unless that process had other limits."""
         if self.bad_range is None and bad_range.limits == (self._ratio, self._run):
             self.bad_range = bad_range
 
     def note(self, batch: CheckedRecords) -> None:
-        """Count the next batch. It only blocks if it is about to raise.
+        """Count the next batch. Before it raises, it reads the passed ranges from Kafka again; only that blocks.
 
         Raises:
             BadRangeError: the limit is exceeded; the batch must not be acknowledged.
-            SuspectBatchError: see `examined_before`.
+            SuspectBatchError: the batch is mostly bad, and ends after `examined_before`.
         """
         if not batch.errors and self.bad_range is None:
             self._window, *_ = self._window.extend(len(batch.records), _NO_ROWS)

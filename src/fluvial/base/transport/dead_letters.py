@@ -1,4 +1,8 @@
-"""Dead letters: bad records, kept unchanged with their origin."""
+"""Builds dead letters: records that could not be processed, kept unchanged with their origin and the error.
+
+A service publishes them to ``TOPIC.dead-letter``, from where a redrive can send them again. That topic also gets reports of the
+rows that a view leaves out, because an expression fails or the row is too large. Nothing here performs I/O.
+"""
 
 import json
 import re
@@ -23,7 +27,7 @@ CONFLICT = "Conflict"
 # This wording must not change: the message identifies a stored report, which a worker may repeat after an upgrade.
 _READERS = re.compile(r" \(pipelines: ([\w:, ]+)\); kept in \S+$")
 
-# A dead letter has the unchanged record and a description of the error.
+# The size limit of a record in a dead-letter topic. A dead letter has the unchanged record and a description of the error.
 WRAPPED_BYTES = 2 << 20
 # The maximum size of a dead letter before compression, a little below the topic's limit.
 MAX_PAYLOAD_BYTES = WRAPPED_BYTES - (64 << 10)
@@ -31,7 +35,7 @@ MAX_PAYLOAD_BYTES = WRAPPED_BYTES - (64 << 10)
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """One bad record as a ``fluvial.DeadLetter``; ``key`` is also the key of the dead letter."""
+    """The record key of a dead letter, which is that of the bad record, and its fields in the schema ``fluvial.DeadLetter``."""
 
     key: bytes | None
     fields: dict[str, Any]
@@ -90,7 +94,10 @@ def dead_letters(records: RecordColumns, errors: list[RowError]) -> list[DeadLet
 
 
 def packed_dead_letters(packed: "PackedRecords", errors: Sequence[RowError]) -> list[DeadLetter]:
-    """Like `dead_letters`, for records in packs. They name the partitions and offsets in the table's own topic."""
+    """Return a dead letter for each error among records that a router has bundled into the packs of a task topic.
+
+    The dead letters name the partitions and offsets in the table's own topic.
+    """
     records = replace(packed.records, offset=packed.entries["offset"])
     partitions = packed.entries["partition"]
     return [dead_letters(replace(records, partition=int(partitions[one.row])), [one])[0] for one in errors]

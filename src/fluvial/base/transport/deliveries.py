@@ -1,4 +1,8 @@
-"""What has become of published records: acknowledged, failed, or still waiting."""
+"""Tracks whether published records are acknowledged, have failed, or are still waiting. `Publisher` uses it.
+
+A delivery is all records of one call of `publish`. The publisher limits the records in flight, so it passes a large delivery to
+its producer in parts, called chunks. A record is settled once Kafka has acknowledged it or it has failed, and open until then.
+"""
 
 import asyncio
 import time
@@ -24,8 +28,10 @@ class DeliveryError(PublishError):
 class Delivery:
     """The outcome of one `Publisher.publish`; await it.
 
-    ``broker_ms`` is then the timestamp that the broker has set for one of the records (epoch ms); None if producers set them.
-    If the batch was repeated, the broker reports the stored timestamp whoever has set it.
+    ``awaited`` says whether the caller sees a failure itself; otherwise the publisher's `flush` raises it.
+
+    Afterwards, ``broker_ms`` is the timestamp that the broker has set for one of the records (epoch ms); None if producers
+    set them. If the batch was sent twice, the broker reports the stored timestamp, even one that the producer has set.
 
     Raises:
         PublishError: a record was not acknowledged; it may or may not be in the log.
@@ -81,7 +87,7 @@ class Delivery:
 
 @dataclass(slots=True, eq=False)
 class DeliveryChunk:
-    """The records of a delivery that were admitted together.
+    """The records of a delivery that were passed to the producer together.
 
     Attributes:
         open: the number of records without an outcome.
@@ -146,6 +152,7 @@ class UnacknowledgedChunks:
         return None
 
     def _advance(self) -> float:
+        """Return the present time on a clock that leaves out suspensions of the process."""
         checked_at = self._clock()
         self._now += min(checked_at - self._checked_at, self.STEP_SECONDS)
         self._checked_at = checked_at

@@ -1,7 +1,14 @@
 """The record of what `fluvial apply` has changed: which tables and views were rebuilt, in which generation, and from where.
 
 It is one JSON value in a compacted topic of the worker group. Services read it at their start and at each revision.
-Without it, everything has the generation of the settings.
+Without it, everything has the generation ``worker.generation``. This module defines, reads and stores the record. The terms:
+
+- A rebuild computes a table or view again. Each has a generation, a number that lets its new rows replace older ones.
+- A revision is one state of the record, which running services follow and acknowledge in their commits.
+- A seed is a checkpoint that `fluvial apply` stores for a rebuild to start from.
+- A view is held while its rebuild runs and its Cassandra table still has the rows of the version that it replaces.
+- Frozen rows are the results of expired events, which cannot be computed again.
+- A resize changes the number of tasks. It stops the workers at a seal, a special record in each partition.
 """
 
 import json
@@ -22,7 +29,8 @@ PRESENT_STATE = "present"
 _KEY = "deployment"
 _TABLE_PREFIX = "table:"
 
-# Services leave out what `fluvial apply` is altering ("paused"). Then they read the log.
+# The phases of a rebuild. "paused": services leave the table or view out while `fluvial apply` alters it. "log": they compute it
+# from the log. "done": the rebuild is complete. "removed": the table or view no longer exists.
 Status = Literal["paused", "log", "done", "removed"]
 
 
@@ -33,7 +41,7 @@ def deployment_topic(group: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class FrozenRows:
-    """The rows of a view in which a column is before a time."""
+    """Selects the frozen rows of a view: those in which the time ``column`` is before ``before_ms``."""
 
     column: str
     before_ms: int
@@ -41,12 +49,12 @@ class FrozenRows:
 
 @dataclass(frozen=True, slots=True)
 class KeptGeneration:
-    """The versions of a view's rows after an edit that has published only their differences.
+    """How a view's rows are versioned after an edit that has published only the rows that differ.
 
-    Consumers drop all rows when they see a higher generation. So only the state of such a view gets one.
+    Consumers drop all rows when they see a higher generation. So only the state of such a view gets a new generation.
 
     Attributes:
-        raised_by: what is added to ``worker.generation`` for its rows.
+        raised_by: what is added to ``worker.generation`` to give the generation of the published rows.
         version_base: is added to offsets to give their versions. It exceeds all versions of the replaced view.
         has_former_ended: whether the workers had read all input of the replaced view, and had stopped, when the edit began.
             The name is stored, so it stays, although "former" otherwise refers to earlier releases.
@@ -64,8 +72,8 @@ class RebuildInput:
     Attributes:
         first_offsets: where reading starts, by partition.
         end_offsets: the ends of the partitions when the rebuild began.
-        seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
-            table. 0: there are none.
+        seed: the number that identifies the checkpoints with the state at ``first_offsets``, which `fluvial apply` has made from
+            a stored table. 0: there are none.
     """
 
     topic: str
@@ -76,15 +84,15 @@ class RebuildInput:
 
 @dataclass(frozen=True, slots=True)
 class AcceptedLoss:
-    """What a rebuilt view lacks.
+    """Data that a rebuilt table or view lacks, and whose loss the user has accepted.
 
     Attributes:
-        kind: "deleted": the first records of the topic. "lost": records of which its offsets show nothing, as in a topic that was
-            created again. "split": a key has records in several partitions. "former": only the replaced rows lack it.
-            "frozen": rows that Cassandra has lost, and whose events have expired.
+        kind: "deleted": the first records of the topic. "lost": records whose loss the offsets do not show, as in a
+            topic that was created again. "split": a key has records in several partitions. "former": only the replaced rows
+            lack it. "frozen": rows that Cassandra has lost, and whose events have expired.
             These values are stored, so "former" stays, although it does not refer to an earlier release.
-        topic: that of the table; empty for "former", and the result topic for "frozen".
-        description: continues the words "it lacks".
+        topic: the topic of the table; empty for "former", and the result topic for "frozen".
+        description: the text for users, which continues the words "it lacks".
     """
 
     kind: Literal["deleted", "lost", "split", "former", "frozen"]
@@ -94,15 +102,16 @@ class AcceptedLoss:
 
 @dataclass(frozen=True, slots=True)
 class RecordedEdit:
-    """How a table was declared for the records before some offsets. `views.rebuild.edits.replay` writes and reads it.
+    """How a table was declared before an edit, so that a rebuild can read the earlier records as the table did then.
 
     Attributes:
         end_offsets: the offset of each partition from which the edited declaration applies.
         columns: the old definitions of the edited columns, by their names after the edit.
         checks: the columns that each old check reads, by its condition.
-        cleared_columns: the names that it takes from other columns. Earlier records have such a column only under the names in
-            ``columns``, if any.
-        generation: if there are any, that of the table after the edit. Rows of lower ones still have the dropped values.
+        cleared_columns: the column names that the edit reuses, and that belonged to other columns before. Earlier records have
+            such a column only under the names in ``columns``, if any.
+        generation: if there are cleared columns, the generation of the table after the edit. Rows of lower generations still have
+            the dropped values.
     """
 
     end_offsets: Sequence[int]
@@ -114,14 +123,15 @@ class RecordedEdit:
 
 @dataclass(frozen=True, slots=True)
 class Rebuild:
-    """What the newest rebuilds of views and stored tables have in common.
+    """The newest rebuild of a view or table, with the attributes that both kinds have.
 
     Attributes:
         digest: identifies the declaration that the rebuild computes.
         raised_by: the number that is added to ``worker.generation`` to give its generation.
         status: says whether services run the table or view, or leave it out.
         inputs: the topics that it reads again. A view has the shuffle topic only if it has seeds there.
-        archive: where an earlier release has read the records before the log, for the state with which workers continue.
+        archive: the archive from which an earlier release has read the records that Kafka no longer had, to compute the state
+            with which workers continue.
         earlier_digests: identify the declarations that it replaces.
         is_held: sinks leave its rows in the result topic, until the new ones are complete.
         losses: the reasons why its result is incomplete, which the user has accepted.
@@ -146,7 +156,7 @@ class Rebuild:
         return replace(self, status=status)
 
     def as_removed(self) -> Self:
-        """Return what is left of it when nothing is computed any more."""
+        """Return a copy for a table or view that is no longer computed. It keeps the generation, but has no inputs."""
         return replace(self, status="removed", inputs=(), archive="", is_held=False)
 
     @property
@@ -162,7 +172,7 @@ class Rebuild:
 
 @dataclass(frozen=True, slots=True)
 class LegacyRebuild(Rebuild):
-    """The rebuild of an earlier release's result that was no view. Its stored ``attributes`` are kept for its conversion."""
+    """The rebuild of a result of an earlier release that was not a view. Its stored ``attributes`` are kept to convert it."""
 
     attributes: Mapping[str, Any] = field(default_factory=dict)
 
@@ -173,10 +183,11 @@ class ViewRebuild(Rebuild):
 
     Attributes:
         frozen_rows: the rows that it neither computes nor deletes, because their events have expired.
-        has_restored_rows: whether its frozen rows are published from a snapshot. None of its table's stay then.
-        snapshot: until it is done, the id of the one whose state it continues, or `PRESENT_STATE`.
+        has_restored_rows: whether the frozen rows are published from a snapshot. Then none of the frozen rows that its Cassandra
+            table had are kept.
+        snapshot: until the rebuild is done, the id of the snapshot whose state the view continues, or `PRESENT_STATE`.
         dropped_before_ms: the time before which an earlier retention has dropped its rows; 0 if it had none.
-        kept_generation: None if it publishes all rows again, in its own generation.
+        kept_generation: set if only the rows that differ are published. None if all are published again, in the new generation.
     """
 
     frozen_rows: FrozenRows | None = None
@@ -195,15 +206,20 @@ class ViewRebuild(Rebuild):
 
     @property
     def unpublished_state(self) -> str:
-        """The ``snapshot`` until its rows are published. Only its seeds are sure to have all of them until then."""
+        """The ``snapshot`` while the rows of its state are not published yet, and otherwise empty.
+
+        Until they are published, only the seeds are sure to have all of these rows.
+        """
         return self.snapshot if self.is_waiting else ""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplacedTask:
-    """How a task of a routed table has read its log before ``end_offset``, where a rebuild gave it new routers.
+    """How a task read its partition of a task topic before ``end_offset``, where a rebuild gave the table new routers.
 
-    See `TableHistory` for the other attributes.
+    Attributes:
+        event_base: was added to the position of an event in the task topic to give the event's number.
+        router_generation: the task ignored the records from routers of any other generation.
     """
 
     event_base: int
@@ -216,13 +232,13 @@ class TableRebuild(Rebuild):
     """The newest rebuild of a stored table.
 
     Attributes:
-        keeps_below: unless it is 0, it has rows of lower generations that no log has any more.
+        keeps_below: a generation. Unless it is 0, the table keeps rows of lower generations whose records no log has any more.
         combines_partitions: whether its rows have moved between partitions.
         edits: the edits of its declaration without which its log would give other rows, the oldest first.
         undone_deletions: the statements and imports whose marks and records no longer count.
         moved_seed: the seed of its last resize, if only resizes have ever given it seeds.
-        former_tasks: while it waits, how the views of a snapshot can reach its seeds again if the command is interrupted.
-            It describes the replaced tasks. The name is stored, so it stays.
+        former_tasks: the replaced tasks, while the status is "paused". If the command is interrupted, the views of a snapshot
+            need them to read the log up to the table's seeds again. The name is stored, so it stays.
     """
 
     keeps_below: int = 0
@@ -237,33 +253,33 @@ class TableRebuild(Rebuild):
 
     @property
     def has_rewritten_rows(self) -> bool:
-        """Whether it began with rows that a rebuild has chosen. A resize only moves them."""
+        """Whether the table began with rows that a rebuild has chosen, and not only with rows that a resize has moved."""
         return any(one.seed not in (0, self.moved_seed) for one in self.inputs)
 
     @property
     def differs_from_log(self) -> bool:
-        """Whether it has rows that do not follow from the log of their partition, even if that is whole."""
+        """Whether the table has rows that do not follow from the log of their partition, even if that log is complete."""
         return bool(self.keeps_below or self.combines_partitions or self.edits or self.undone_deletions)
 
 
 @dataclass(frozen=True, slots=True)
 class DeploymentRecord:
-    """The rebuilds of a worker group.
+    """The rebuilds of a worker group, and the other decisions of `fluvial apply` that its services must follow.
 
     Attributes:
-        worker_generation: the setting of the process that has read the record.
+        worker_generation: the setting ``worker.generation`` of the process that has read the record. It is not stored.
         rebuilds: the newest rebuild of each view by its name, and of each table by ``table:NAME``.
         recorded_generation: the setting ``worker.generation`` to which the rebuilds refer.
         revision: grows whenever services have to follow a change.
-        reloads: how many of the last revisions they can follow without a restart.
+        reloads: how many of the last revisions services can follow without a restart.
         live_former_views: the held views whose replaced versions go on updating their tables. The name is stored, so it stays.
         is_altering: the topics, schemas and tables of the new declarations may not exist yet.
         retentions: the retention of each table that the user has accepted, in ms. 0 is unlimited.
         required_columns: the columns that edits have made NOT NULL, by table. Workers enforce them before they get the edit.
         division: how the keys of tables and views are divided among tasks.
-        seal: the number of the last seal that a resize has begun to write; see `fluvial.stream_apps.worker.seals`.
+        seal: the number of the last seal that a resize has begun to write.
         lifted_seal: workers ignore the seals up to this number.
-        skippable_offsets: sinks do without the records before these if Kafka has deleted them, by topic and partition.
+        skippable_offsets: by result topic and partition, the offset before which sinks may skip records that Kafka has deleted.
     """
 
     worker_generation: int = 0
@@ -291,7 +307,7 @@ class DeploymentRecord:
         return has_same_generation and 0 <= self.revision - earlier.revision <= self.reloads
 
     def can_skip_to(self, topic: str, partition: int, offset: int) -> bool:
-        """Return whether `fluvial apply` has dealt with the records of a sink before an offset."""
+        """Return whether a sink may skip the deleted records before an offset, because `fluvial apply` has dealt with them."""
         return offset <= dict(enumerate(self.skippable_offsets.get(topic, ()))).get(partition, 0)
 
     def view_rebuild(self, name: str) -> ViewRebuild:
@@ -381,7 +397,7 @@ def read_deployment(settings: Settings) -> DeploymentRecord:
 
 
 def read_deployment_topic(settings: Settings) -> tuple[DeploymentRecord, dict[str, bytes]]:
-    """Like `read_deployment`, but also return the values that the other keys had at the same moment."""
+    """Return the record, and the encoded value of each key of its topic at the same moment. Blocking."""
     values = open_worker_records(settings).read_encoded()
     generation = settings.worker.generation
     return decode_deployment(values[_KEY], generation) if _KEY in values else DeploymentRecord(generation), values
@@ -462,7 +478,7 @@ def _build[Kind: DeploymentRecord | Rebuild | RebuildInput](
 
 
 def open_worker_records(settings: Settings) -> ControlTopic[Any]:
-    """Return the deployment topic, for the JSON values that workers and commands store in it under other keys."""
+    """Return the deployment topic. Besides the record, it has JSON values that workers and commands store under other keys."""
     topic = settings.kafka.topic(deployment_topic(settings.worker.group))
     parse = partial(DEPLOYMENT_RECORD.parse, location=topic)
     return ControlTopic(settings.kafka, topic, _encode_json, parse, has_transactions=True)

@@ -28,7 +28,10 @@ async def stop_consumer(consumer: AIOKafkaConsumer) -> None:
 
 
 async def _close_without_waiting(client: AIOKafkaClient, close: Callable[[], Awaitable[None]]) -> None:
-    """A broker only confirms the end of TLS once it has answered the open request, which may be a long fetch."""
+    """Close a client, after aborting its connections that have an unanswered request.
+
+    A broker only confirms the end of TLS once it has answered that request, which may be a long fetch.
+    """
     for connection in client._conns.values():
         if connection._requests and connection._writer is not None:
             connection._writer.transport.abort()

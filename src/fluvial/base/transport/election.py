@@ -1,7 +1,8 @@
-"""Which of several copiers of a topic is active: the member of their consumer group that has partition 0 of the source.
+"""Elects the active one among several copiers of an external topic, and commits how far it has copied.
 
-The election only keeps them from fencing each other all the time. Transactions make the copy exact, also while two believe that
-they are active.
+A copier converts a topic that another system owns, the source, into a topic of fluvial. All copiers of a source join one consumer
+group, and the member that is assigned partition 0 is active. The election only keeps them from fencing each other all the time.
+Transactions make the copy exact, also while two believe that they are active.
 """
 
 import asyncio
@@ -26,7 +27,8 @@ log = logging.getLogger(__name__)
 POLL_SECONDS = 0.1
 HEARTBEAT_MS = 1_000
 COMMIT_RETRY_SECONDS = 1.0
-# How long a copier that stops waits for its last commit. Its successor would repeat it, but a bounded run has none.
+# How long a copier that stops waits for its last commit. The next copier would repeat that commit, but none follows a run that
+# stops at the end of the log.
 LAST_COMMIT_SECONDS = 5.0
 _DENIED = (KafkaError.GROUP_AUTHORIZATION_FAILED, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 
@@ -34,7 +36,7 @@ _DENIED = (KafkaError.GROUP_AUTHORIZATION_FAILED, KafkaError.TOPIC_AUTHORIZATION
 class Election:
     """A member of the group, which fetches no records. Use it as an async context manager.
 
-    ``find_bad_range`` returns that of a partition, for the notes of its commits.
+    ``find_bad_range`` returns the invalid records at which a partition is paused, if any. Commits report these in their metadata.
     """
 
     def __init__(
@@ -99,7 +101,10 @@ class Election:
             await asyncio.sleep(POLL_SECONDS)
 
     def report(self, offsets: Mapping[int, int]) -> None:
-        """Commit the group's offsets in the background, until Kafka accepts them. ``now()`` and ``--wait`` follow them."""
+        """Commit the group's offsets in the background, until Kafka accepts them.
+
+        ``now()`` in views and ``--wait`` of commands read these commits to learn how far the source is copied.
+        """
         self._reported_offsets = dict(offsets)
         self._committed_offsets = {}
         self._retry_at = self._kafka.clients.clock() + COMMIT_RETRY_SECONDS
@@ -109,7 +114,7 @@ class Election:
             self._running_commits += 1
 
     def repeat_report(self) -> None:
-        """Commit the last offsets again, with the present notes."""
+        """Commit the last offsets again, with the present bad ranges in their metadata."""
         if self._reported_offsets:
             self.report(self._reported_offsets)
 

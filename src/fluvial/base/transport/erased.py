@@ -1,7 +1,14 @@
 """The list of erased records, which Kafka still has: sinks, rebuilds, archives, live rows and redrives ignore them.
 
-Kafka cannot delete single records, so `fluvial erase` stores their offsets in a compacted topic. The outdated rows of views are
-too many for lists of offsets, and are stored as bitmaps. The list contains no ids.
+Kafka cannot delete single records, so `fluvial erase` stores their offsets in a compacted topic, "the list". It never contains
+the erased ids. An entry is one JSON record of that topic. This module writes and reads three kinds:
+
+- The offsets of erased records in one partition.
+- Outdated records: records of a result topic that newer ones have replaced, and that an erasure hides too. They are too many for
+  lists of offsets, so an entry has a bitmap for one block of offsets.
+- The announcement of a ``DELETE`` statement, by which an undo or a restore finds that statement.
+
+A mark is a record without a value that makes workers remove events from their tables and views.
 """
 
 import base64
@@ -42,8 +49,9 @@ _NO_OFFSETS = np.zeros(0, np.int64)
 class MarkedViews:
     """The generation of each view and stored table (``table:NAME``) at the time of an erasure, and the field that has the id.
 
-    These generations have read the records, and remove them at a mark in the log. If they skipped them after a restart, they
-    would not remove what they have already passed on. Other views and later generations skip them.
+    These generations have already read the erased records, and remove them when they reach the erasure's mark in the log. So they
+    must not skip the records after a restart, or they would not remove the rows that they have already passed on. Other views and
+    later generations skip the records.
     """
 
     field: str
@@ -52,12 +60,14 @@ class MarkedViews:
 
 @dataclass(frozen=True, slots=True)
 class DeletionPlace:
-    """Where a ``DELETE`` is in the own topic of its table.
+    """The offsets of a ``DELETE`` in the table's own topic.
+
+    Its lasting marks are in that topic, and name the deleted events by their values, so that a rebuild can delete them again.
 
     Attributes:
-        mark_offsets: the first offset and the end of its lasting marks, in partition 0.
-        seen_offsets: it has chosen among the records before these.
-        done_offsets: the records from these on have reached the tasks after its marks.
+        mark_offsets: the first offset and the end of the lasting marks, in partition 0.
+        seen_offsets: by partition. The statement has evaluated its condition on the records before these offsets.
+        done_offsets: by partition. The records from these offsets on have reached the tasks after the statement's marks.
     """
 
     topic_id: str
@@ -73,9 +83,9 @@ class DeletionPlace:
 
 @dataclass(frozen=True, slots=True)
 class AnnouncedDeletion:
-    """A ``DELETE`` of so many events. Its marks have the id ``statement``, and were written after ``time_ms``.
+    """A ``DELETE`` that removes a number of ``events``. Its marks have the id ``statement``, and follow ``time_ms``.
 
-    Without a ``place``, it has no lasting marks.
+    Without a ``place``, it has no marks in the table's own topic from which a rebuild could repeat it.
     """
 
     statement: str
@@ -110,7 +120,7 @@ def read_erased(
 def read_skipped_by_views(
     kafka: KafkaSettings, topics: Iterable[str], generations: Mapping[str, int]
 ) -> dict[str, ErasedOffsets]:
-    """Return the records that each view skips in its generation; see `MarkedViews`. Blocking.
+    """Return the erased records that each view skips: all but those that its generation removes at a mark. Blocking.
 
     Raises:
         TransportError: Kafka does not answer.
@@ -123,7 +133,7 @@ def read_skipped_by_views(
 
 
 def read_marked_fields(kafka: KafkaSettings, topic: str, view: str, generation: int) -> set[str]:
-    """Return the fields by which records of a topic were erased that this generation of a view has read. Blocking.
+    """Return the id fields of the erasures in a topic that this generation of a view applies at a mark. Blocking.
 
     Raises:
         TransportError: Kafka does not answer.
@@ -138,7 +148,7 @@ def _is_marked(entry: Mapping[str, Any], view: str, generation: int) -> bool:
 def read_outdated(kafka: KafkaSettings, topics: Iterable[str] | None = None) -> OffsetBitmaps:
     """Return the records of result topics that were erased because newer ones had replaced them. Blocking.
 
-    Some are deletions, which a reader still needs if it has their rows.
+    Some of them delete a row. A reader that already has that row still needs such a record.
 
     Raises:
         TransportError: Kafka does not answer.
@@ -157,7 +167,7 @@ def _outdated_of(entries: Iterable[Mapping[str, Any]]) -> OffsetBitmaps:
 
 
 def store_outdated(kafka: KafkaSettings, outdated: OffsetBitmaps) -> None:
-    """Add such records to the list. An entry replaces the previous one of its block. Blocking.
+    """Add outdated records of result topics to the list. An entry replaces the previous one of its block. Blocking.
 
     Raises:
         TransportError: Kafka does not accept it.
@@ -217,7 +227,7 @@ def store_erased(
 ) -> None:
     """Add records to the list. Blocking; returns when Kafka has stored it.
 
-    ``generation`` is that of the workers.
+    ``generation`` is the workers' present one. ``views`` are the views and tables that remove the records at a mark.
 
     Raises:
         TransportError: Kafka does not accept it.
@@ -269,6 +279,7 @@ def _write_entries(kafka: KafkaSettings, entries: Mapping[str, Mapping[str, Any]
 
 
 def _read_entries(kafka: KafkaSettings, topics: Iterable[str] | None) -> list[dict[str, Any]]:
+    """Return the entries with erased or outdated records of some topics, or of all, except those of deleted topics."""
     entries = [entry for _, entry in erased_list(kafka).read_all() if "has_deletions" not in entry]
     selected = {entry["topic"] for entry in entries}
     if topics is not None:
@@ -293,7 +304,7 @@ def _offsets_of(entries: Iterable[Mapping[str, Any]]) -> ErasedOffsets:
 
 
 def hash_id(salt: str, value: bytes) -> str:
-    """Return what the list has instead of an id."""
+    """Return the salted hash that is stored instead of an erased id. ``salt`` is hexadecimal."""
     return hashlib.blake2b(value, digest_size=16, salt=bytes.fromhex(salt)).hexdigest()
 
 

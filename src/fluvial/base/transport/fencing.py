@@ -1,4 +1,4 @@
-"""Keeps a command that has lost its lease from changing anything; see `fluvial.base.transport.command_lease`.
+"""Keeps a command from changing anything after it has lost its lease, the exclusive right to change a deployment.
 
 The lease belongs to the context of the command, which its tasks and `asyncio.to_thread` inherit. So the few functions through
 which all changes pass can check it, whichever step calls them. Services and commands that only read have no lease.
@@ -19,7 +19,7 @@ class Fence(Protocol):
         """Store values by key, unless another command has taken the lease."""
 
     def delete_topics(self, topics: Collection[str]) -> bool:
-        """Delete topics, but none that another command creates later. Return False if Kafka cannot tell these apart."""
+        """Delete topics, but none that another command creates later. Return False if Kafka cannot delete by id."""
 
 
 CURRENT_LEASE: ContextVar[Fence | None] = ContextVar("lease", default=None)
@@ -30,7 +30,7 @@ def require_lease() -> None:
 
     Raises:
         LeaseLostError: this command has had the lease, and another one has taken it.
-        TransportError: Kafka does not answer, so that is unknown.
+        TransportError: Kafka does not answer, so it is unknown who has the lease.
     """
     if (lease := CURRENT_LEASE.get()) is not None:
         lease.require()

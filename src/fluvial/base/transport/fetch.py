@@ -28,7 +28,10 @@ RECEIVE_BYTES = 2 << 20
 
 @dataclass(frozen=True, slots=True)
 class EncodedBatches:
-    """The record batches with the committed records of a fetch, as the broker has sent them. The first may begin earlier."""
+    """The record batches with the committed records of a fetch, as the broker has sent them.
+
+    The first batch may begin before the fetched offset. Each attribute has one element for each batch.
+    """
 
     contents: Spans
     first_offsets: I64
@@ -71,7 +74,10 @@ class FetchedBatch:
         log_append_time: Callable[[I64], Mask] | None = None,
         log_end: int = 0,
     ) -> None:
-        """``log_end`` is the offset after the partition's last readable record at the time of the fetch."""
+        """``log_end`` is the offset after the partition's last readable record at the time of the fetch.
+
+        ``columns`` and ``log_append_time`` are the functions behind the methods of these names.
+        """
         self.log_end = log_end
         self.topic = topic
         self.partition = partition
@@ -82,7 +88,7 @@ class FetchedBatch:
         self._columns = columns
         self._log_append_time = log_append_time
         self._acknowledge: Callable[[], None] | None = None
-        # Only batches that come straight from a broker have that function.
+        # Returns the record batches as the broker has sent them. It is None unless the batch comes straight from a broker.
         self.select_encoded: Callable[[], EncodedBatches] | None = None
 
     def columns(self) -> RecordColumns:
@@ -96,7 +102,7 @@ class FetchedBatch:
         return self._columns()
 
     def keep_columns(self) -> RecordColumns:
-        """Like `columns`, which returns the same object from now on. They take far more memory than the batch."""
+        """Parse the records, and let `columns` return this result from now on. It takes far more memory than the batch."""
         records = self._columns()
         self._columns = lambda: records
         return records
@@ -176,12 +182,15 @@ class FinishedPrefix:
         return min(max(self.position, self._partial_end), self._commit_limit)
 
     def finish_part(self, first: int, end: int) -> None:
-        """Let a finished range of offsets be committed before its deliveries, if it begins at the position."""
+        """Let the offsets from ``first`` to ``end`` be committed although their deliveries are unfinished.
+
+        The call is ignored unless the range begins at ``position`` and has been delivered.
+        """
         if first == self.position and end <= self.delivered:
             self._partial_end = max(self._partial_end, end)
 
     def limit_commits(self, offset: int) -> None:
-        """Let the records from an unfinished offset on be read again after the next rebalance, even if they are finished."""
+        """Never commit beyond an unfinished offset, so that the records from there on are read again after a rebalance."""
         self._commit_limit = min(self._commit_limit, offset)
 
     def deliver(self, token: Hashable, end: int) -> None:

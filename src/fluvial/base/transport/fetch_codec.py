@@ -1,7 +1,7 @@
 """Encode and decode version 11 of Kafka's Fetch API with one `struct` call per partition.
 
 Each request and response lists all partitions, including idle ones, and aiokafka makes several calls for each of their fields.
-It still handles the versions of brokers before Kafka 2.3. Layout: https://kafka.apache.org/protocol#The_Messages_Fetch
+aiokafka still handles the versions of brokers before Kafka 2.3. Layout: https://kafka.apache.org/protocol#The_Messages_Fetch
 """
 
 from collections.abc import Container, Mapping
@@ -39,7 +39,7 @@ class _Response(FetchResponse_v11):  # type: ignore[misc]
 
 
 def _read_partition(data: BytesIO) -> tuple[Any, ...]:
-    """A negative count or size means null."""
+    """Read one partition of a response. A negative count or size means null."""
     *fields, count = _PARTITION.unpack(data.read(_PARTITION.size))
     aborted = None if count < 0 else list(_ABORTED.iter_unpack(data.read(count * _ABORTED.size)))
     replica, size = _RECORDS.unpack(data.read(_RECORDS.size))
@@ -72,7 +72,7 @@ def raise_limits(request: FetchRequest, chosen: Container[tuple[str, int]], max_
 
 
 class EncodedFetch:
-    """Takes the place of one of aiokafka's fetch requests."""
+    """Wraps one of aiokafka's fetch requests, so that it uses this module's codec if the broker supports version 11."""
 
     def __init__(self, request: FetchRequest) -> None:
         self._request = request

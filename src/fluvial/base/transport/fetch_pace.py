@@ -1,11 +1,12 @@
-"""How long a broker collects live records before it answers a fetch.
+"""Chooses the wait of each fetch (Kafka's ``fetch.max.wait.ms``): how long a broker collects records before it answers.
 
 A batch costs milliseconds at every step, however few records it has. Ten fetches per second for each partition would take most of
 a core. So while records keep arriving, the wait is proportional to the CPU usage of the process, and reaches its limit at
 `BUSY_SHARE`. Single records and marks have the shortest wait: a longer one would not make their batches fewer.
 
-In a backlog, fetches hardly wait at all. A broker has one fetch at a time, and one without the partitions whose buffers are full
-would keep them waiting when they have room again. But the longer these buffers have been full, the less that matters.
+In a backlog, fetches hardly wait at all. A consumer has one fetch at a time at each broker, and leaves out the partitions whose
+buffers are full. A long wait would delay these partitions when they have room again. But the longer their buffers have been full,
+the less that matters.
 
 Empty fetches would be most of the work of an idle process. It waits longer, and asks the broker to answer at the first record.
 """
@@ -14,21 +15,22 @@ import math
 import time
 from collections.abc import Callable, Collection, Hashable
 
-# Of a core. A process that shares busy cores with the servers gets little more, and short waits would add to their load.
+# The share of a core at which the wait is longest. A process that shares busy cores with the servers gets little more, and short
+# waits would add to their load.
 BUSY_SHARE = 0.25
 MEASURED_SECONDS = 1.0
-# Records keep arriving in a partition if it has a batch again within so many waits, plus the time for a request.
+# A partition has continuous input if its next batch follows within this many waits, plus the time for a request.
 CONTINUOUS_WAITS, REQUEST_SECONDS = 1.5, 0.1
-# They have stopped arriving if no partition has had that for so many waits.
+# If no partition has had continuous input for this many waits, the wait returns to the shortest.
 PAUSE_WAITS = 3
 # The wait after a batch that has left records unread, and for how long it applies.
 BACKLOG_WAIT_MS, BACKLOG_SECONDS = 20, 0.5
-# While buffers are full, it is so many times their age, up to a limit.
+# While fetched batches wait for the app, the wait is this many times the age of the newest one, up to a limit.
 BACKPRESSURE_FACTOR = 3
 MAX_BACKPRESSURE_WAIT_MS = 250
 # The wait after some time without records. It delays other requests to that broker, such as those of a rebalance.
 IDLE_WAIT_MS, IDLE_AFTER_SECONDS = 500, 1.0
-# Even an empty fetch costs time for each of its partitions. So many partitions wait longer, up to `IDLE_WAIT_MS`.
+# Even an empty fetch costs time for each of its partitions. So the wait grows with their number, up to `IDLE_WAIT_MS`.
 WAIT_MS_PER_PARTITION = 1
 
 

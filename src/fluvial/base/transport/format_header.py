@@ -1,4 +1,7 @@
-"""The header with the version of a mark, a pack or a result record. A record without it has the first version."""
+"""Writes and checks the record header that names the format version of a record. Without it, a record has the first version.
+
+Marks, the packs of task topics and the records of result topics use it, so that a reader refuses a format that it does not know.
+"""
 
 import numpy as np
 

@@ -1,5 +1,8 @@
 """A producer after whose first failed record no later one reaches that partition.
 
+A `Publisher` with ``gapless=True`` runs this thread, for records whose order matters. A chunk is the records that the publisher
+hands over together.
+
 A broker accepts a batch only if its sequence number follows that of the producer's previous batch, and with
 ``enable.gapless.guarantee`` librdkafka stops at a rejected batch. So the acknowledgement of a record also acknowledges the
 earlier ones of its partition, and only the last one needs a delivery report. Three cases remain:
@@ -46,13 +49,18 @@ REASON_SECONDS = 1.0
 # librdkafka's limit for each partition of an idempotent producer.
 MAX_RECORDS_IN_FLIGHT = 5
 
-# These only follow another error, which has the reason.
+# These errors are only consequences of an earlier error, which has the real reason.
 _CONSEQUENCES = frozenset({KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT, KafkaError._FATAL})
 
 
 @dataclass(frozen=True, slots=True)
 class _Topic:
-    """``started_partitions`` have acknowledged a record. ``unacknowledged_sizes`` are those of large records, by partition."""
+    """What the producer knows about a topic, until ``expires_at``.
+
+    Attributes:
+        started_partitions: the partitions in which a record has been acknowledged.
+        unacknowledged_sizes: the sizes of the large records in flight, by partition.
+    """
 
     partition_count: int
     expires_at: float
@@ -133,7 +141,7 @@ class GaplessProducerThread(ProducerThread):
         self._produce(chunk, record, [make_room])
 
     def _send_sorted(self, chunk: DeliveryChunk, records: OutgoingRecords, runs: dict[int, I64]) -> None:
-        """Send the rows of one partition after those of the other."""
+        """Send the records partition by partition, with a callback for the last of each. ``runs`` has their row numbers."""
         callbacks: list[ReportCallback | None] = []
         for rows in filter(len, runs.values()):
             callbacks += [None] * (len(rows) - 1)
@@ -148,7 +156,7 @@ class GaplessProducerThread(ProducerThread):
             self._produce(chunk, part, callbacks[first : first + RECORDS_PER_TURN])
 
     def _send_unsorted(self, chunk: DeliveryChunk, records: OutgoingRecords, partitions: list[int]) -> None:
-        """Sorting and copying a few records would take longer than it saves."""
+        """Send a few records in their given order. Sorting and copying them would take longer than it saves."""
         last_rows = {partition: row for row, partition in enumerate(partitions)}
         callbacks: list[ReportCallback | None] = [None] * len(records)
         for partition, count in Counter(partitions).items():

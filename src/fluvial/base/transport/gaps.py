@@ -1,7 +1,8 @@
 """Missing offsets: records that were deleted before they were read, and where to resume.
 
 Retention may delete records before they are read, and a topic may be truncated or recreated. Then the app stops, and an
-operator decides whether to continue without them.
+operator decides whether to continue without them. Such missing offsets of one partition are a gap. The operator accepts one with
+the option ``--from-available``, each value of which is called a choice here.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from faust.types import TP  # slow to import, and readers of tables do without
 
 ALL = "all"
-# A service only sees its own gaps, and only the first of these.
+# The advice in errors. A service only sees its own gaps, and stops at the first, whereas `fluvial plan` lists them all.
 GAP_HINT = "run `fluvial plan`, which names all that is missing, and then `fluvial apply`"
 _CHOICE = re.compile(r"(?P<topic>[a-zA-Z0-9._-]+):(?P<partition>\d+)(?:@(?P<offset>\d+))?")
 
@@ -40,7 +41,7 @@ class StartPosition:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Offset ``wanted`` of a partition is next; the log has ``first`` ≤ offset < ``end``.
+    """The reader of a partition needs offset ``wanted`` next, but the log only has ``first`` ≤ offset < ``end``.
 
     ``first_ms`` is the timestamp (epoch ms) of the first remaining record, None if it is unknown or there is none.
     """
@@ -115,12 +116,16 @@ class AcceptedGaps:
 class GapPolicy:
     """How an app handles gaps.
 
-    ``on_skipped`` is awaited for each accepted gap, before anything after it is read. ``hint`` returns the options for the
-    others. ``rereads``: a log that ends too early can be accepted, too, and is read from its start, because processing a record
-    again changes nothing. ``needs_whole_log`` says in which topics a group without committed offsets has a gap if
-    any record was deleted. ``readers`` returns the tables and views that need the records of a gap,
-    and ``can_skip`` whether they could do without them.
-    A gap that ``is_settled`` needs no acceptance, because `fluvial apply` has dealt with it.
+    Attributes:
+        accepted: the gaps that the operator has accepted.
+        on_skipped: is awaited for each accepted gap, before anything after it is read.
+        hint: returns the advice in the error about gaps that are not accepted.
+        rereads: whether a log that ends before the wanted offset can be accepted too, and is then read from its start. That suits
+            an app in which processing a record again changes nothing.
+        needs_whole_log: says of a topic whether a group without committed offsets has a gap if any record was deleted.
+        readers: returns the tables and views that need the records of a gap.
+        can_skip: says whether these readers could do without the records. If not, the gap cannot be accepted.
+        is_settled: says whether `fluvial apply` has already dealt with a gap, which then needs no acceptance.
     """
 
     accepted: AcceptedGaps = field(default_factory=AcceptedGaps)
@@ -159,7 +164,10 @@ async def start_offsets(
     policy: GapPolicy,
     kafka: KafkaSettings,
 ) -> "dict[TP, int]":
-    """Return the offset to start at for each partition (None: its first record). ``bounds``: first offset and end.
+    """Return the offset at which to start reading each partition.
+
+    ``requested`` has None for a partition that is read from its first record. ``bounds`` has the first offset and the end of
+    each.
 
     Raises:
         MissingOffsetsError: required records are missing, and the gap has not been accepted.
@@ -199,8 +207,9 @@ async def start_offsets(
 def report_new_group(group: str, begins: "Mapping[TP, int]", policy: GapPolicy) -> None:
     """Warn about partitions that a group reads for the first time and whose first records were deleted.
 
-    ``begins`` has their first remaining offsets. A new group may need no others. But committed offsets may also have been
-    lost: by deletion, or in a Kafka that expires them in spite of `fluvial.base.transport.admin`.
+    ``begins`` has their first remaining offsets. A group that is really new may not need the deleted records. But the group may
+    also have lost its committed offsets: they were deleted, or Kafka has let them expire although each commit requests a long
+    retention.
     """
     for topic in sorted({tp.topic for tp in begins if not policy.needs_whole_log(tp.topic)}):
         where = ", ".join(f"{tp.partition} (offset {at})" for tp, at in sorted(begins.items()) if tp.topic == topic)

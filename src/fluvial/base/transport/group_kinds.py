@@ -1,4 +1,8 @@
-"""Requests about the kinds of groups that librdkafka leaves out of its list, such as share groups and Kafka Streams' own."""
+"""Lists groups of all kinds, and reads the offsets of share groups. `KafkaAdmin` uses it for what librdkafka cannot do.
+
+librdkafka's list leaves out some kinds of groups, such as share groups and those of Kafka Streams. So these requests go through
+aiokafka's connections, and the messages that aiokafka lacks are defined here.
+"""
 
 from collections.abc import Collection, Iterable
 from typing import Any

@@ -1,5 +1,9 @@
 """The progress of consumer groups: committed offsets, lag, and waiting until a group has consumed the current records.
 
+Commands use it to show the progress of services, and to wait for them. Besides offsets, services commit metadata: the revision
+(the numbered state) of the deployment record that they follow, and notes, such as the bad range of invalid records at which a
+partition is paused.
+
 `AdminClient.list_consumer_group_offsets` reads through a null pointer when the group's coordinator answers that it has
 moved or is loading (librdkafka issue 5040, also in 2.16): a broker that moves or starts would crash every process that
 calls it. `CommittedOffsets` therefore uses a consumer that joins no group.
@@ -51,7 +55,7 @@ class GroupPosition:
     end: int
     #: What was committed with the offset.
     metadata: str = ""
-    #: That of the deployment which the committing service has followed.
+    #: The revision of the deployment record that the committing service has followed.
     revision: int = 0
 
     @property
@@ -124,7 +128,10 @@ class GroupProgress:
                 self._kafka.clients.sleep(RETRY_SECONDS)
 
     def read_sink_positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
-        """Like `positions`, for sinks and their result topics. Before their first commit, they need the deleted records too."""
+        """Return the `positions` of a group of sinks in result topics. Blocking.
+
+        A sink needs all records of its topics. So before its first commit, the deleted records count as its lag too.
+        """
         positions = self.positions(group, topics)
         return [replace(at, committed=0) if at.committed < 0 < at.begin else at for at in positions]
 
@@ -232,7 +239,7 @@ class CommittedOffsets:
         self._release = lease.release_with(self)
 
     def read(self, places: Iterable[PartitionId], timeout_seconds: float) -> dict[PartitionId, int]:
-        """Return the committed offset of each (topic, partition) that has one; see `read_commits`."""
+        """Return the committed offset of each (topic, partition) that has one. Raises `KafkaRequestError`."""
         return {(commit.topic, commit.partition): commit.offset for commit in self._fetch(places, timeout_seconds)}
 
     def read_commits(self, places: Iterable[PartitionId], timeout_seconds: float) -> dict[PartitionId, tuple[int, str]]:

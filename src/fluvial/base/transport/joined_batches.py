@@ -13,6 +13,7 @@ from fluvial.base.transport.fetch import FetchedBatch
 
 # Records are rarely more than this many times as large as their compressed batches.
 EXPANSION = 8
+# A buffer of at least this size is mapped instead of taken from the heap.
 MAPPED_BYTES = 8 << 20
 
 
@@ -27,7 +28,10 @@ def can_join(batches: Sequence[FetchedBatch], batch: FetchedBatch, max_bytes: in
 
 
 def join_batches(batches: Sequence[FetchedBatch]) -> FetchedBatch:
-    """Return a batch with the records of held batches. Acknowledging it acknowledges all of them."""
+    """Return one batch with the records of consecutive batches. Acknowledging it acknowledges all of them.
+
+    The caller must have held these batches, so that their stream does not acknowledge them.
+    """
     first, last = batches[0], batches[-1]
     if first is last:
         return first
@@ -61,7 +65,7 @@ def read_records(batches: Sequence[FetchedBatch]) -> RecordColumns:
     """Return the records of consecutive batches of one partition.
 
     Raises:
-        CorruptRecordBatchError: see `FetchedBatch.columns`.
+        CorruptRecordBatchError: a checksum does not match, or a batch cannot be parsed.
     """
     if len(batches) == 1:
         return batches[0].columns()

@@ -1,7 +1,8 @@
-"""The lag of assigned partitions: stalled ones stop the worker; metrics and readiness show the others.
+"""Watches the partitions of a worker or sink: `Watchdog` stops the service at a stall, `GroupMetrics` reports lag and readiness.
 
-Overload is no stall: a restart would only repeat work. So a partition may wait for as long as other delayed work advances.
-Faust's own detector compares epoch time with a monotonic clock and never fires.
+A partition is stalled if records are waiting in it, and its position has not moved for ``stall_seconds``. Overload is no stall: a
+restart would only repeat work. So a partition may wait for as long as other delayed work advances. Faust's own detector compares
+epoch time with a monotonic clock and never fires.
 """
 
 import asyncio
@@ -46,7 +47,8 @@ class PartitionStatus:
 class PartitionProgress:
     """The last position of a partition, and the second (of a monotonic clock) since when it has been there.
 
-    ``end`` is that of its records at that second. ``has_stood`` says that a later check has found it still waiting there.
+    ``end`` was the end of the partition at that second. ``has_stood`` says that a later check has found records waiting, and the
+    position unchanged.
     """
 
     position: int
@@ -143,7 +145,7 @@ def explain(
 def build_stall_error(problem: str, stall_seconds: float, hint: str) -> TransportError:
     """Return the error that stops a service whose work does not end.
 
-    If functions hang, it names these instead of giving ``hint``, and `hanging_call_listeners` get it too.
+    If calls of users' functions hang, the error names them and has its own hint. `hanging_call_listeners` then get it too.
     """
     if calls := describe_long_calls(STALLED_SHARE * stall_seconds):
         error = TransportError(

@@ -1,4 +1,4 @@
-"""The topic that says which command has the lease of a deployment.
+"""The topic that says which command has the lease: the exclusive right to change a deployment.
 
 Kafka has no conditional write. So each record names the offset that its writer expects, and only counts if it has got that
 offset. That is a compare-and-set: of all writers that have seen the same end of the topic, one succeeds.
@@ -27,7 +27,7 @@ from fluvial.settings import KafkaSettings, Settings
 POLL_SECONDS = 0.2
 # If a poll takes longer, this process or Kafka has stood still. That says nothing about the holder.
 MAX_POLL_SECONDS = 1.0
-# So many offsets are read at a time, from the end backwards.
+# This many offsets are read at a time, from the end backwards.
 TAIL_OFFSETS = 16
 _KEY = b"lease"
 
@@ -42,11 +42,11 @@ class LeaseHolder:
     """One run of a command.
 
     Attributes:
-        token: tells it from other runs in its process.
-        since_ms: its start by its own clock, only for people.
+        token: a random id that tells this run from others in the same process.
+        since_ms: when the run began, by its own clock. It is only shown to users.
         session_seconds: others may take over after it has been silent for this long.
         pid_namespace: where ``pid`` is valid; empty if that is unknown.
-        process_started: see `ProcessId`.
+        process_started: when the process began, which tells it from a later process with the same ``pid``.
     """
 
     token: str
@@ -103,7 +103,7 @@ def _name_user() -> str:
 
 @dataclass(frozen=True, slots=True)
 class LeaseState:
-    """The last record that counts, and the end of the topic. ``holder`` is None if the lease is free."""
+    """The holder and offset of the last record that counts, and the end of the topic. ``holder`` is None if the lease is free."""
 
     holder: LeaseHolder | None = None
     offset: int = -1
@@ -156,7 +156,7 @@ class LeaseTopic:
         return state
 
     def compare_and_set(self, end: int, holder: LeaseHolder | None) -> bool:
-        """Store a holder, provided that the topic still has some end.
+        """Store a holder, or None for a release, provided that the topic still ends at ``end``. Return whether it did.
 
         After False or an error, only `read` shows the outcome, because a request may have been repeated.
         """

@@ -1,6 +1,7 @@
-"""Finds out whether a batch with many bad records begins a bad range, before they become dead letters.
+"""Reads ahead to find out whether a batch with many invalid records begins a bad range, before they become dead letters.
 
-Otherwise, the first thousands of a burst would need a redrive after its cause is corrected.
+A bad range has so many invalid records that the `DeadLetterLimit` pauses its partition. Without reading ahead, the first
+thousands of such a burst would become dead letters, and would need a redrive after the cause is corrected.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from fluvial.base.transport.dead_letter_limit import MIN_SUSPECT_RECORDS, Checke
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.errors import FluvialError
 
-# A burst has ended if it does not go on for so long.
+# A burst counts as ended if no further records arrive for this long.
 QUIET_SECONDS = 2.0
 MAX_SECONDS = 10.0
 
@@ -22,12 +23,13 @@ async def look_ahead(
     read_batch: Callable[[int], Awaitable[FetchedBatch]],
     check: Callable[[FetchedBatch], CheckedRecords],
 ) -> None:
-    """Return when the limit takes a batch for which it has raised `SuspectBatchError`.
+    """Check the batches after a ``suspect`` one, which is mostly bad. Return when the limit will let that batch be processed.
 
-    ``read_batch`` waits for the records from an offset of the same partition. ``check`` is called in a thread.
+    ``read_batch`` waits for the records from an offset of the same partition. ``check`` finds the invalid records of a batch, and
+    is called in a thread.
 
     Raises:
-        BadRangeError: together with the next records, it exceeds the limit.
+        BadRangeError: together with the next records, the suspect batch exceeds the limit.
     """
     clock = asyncio.get_running_loop().time
     deadline = clock() + MAX_SECONDS

@@ -1,4 +1,4 @@
-"""Single records: write a few of them, and convert them to columns."""
+"""Handles single records: writes a few with a blocking producer, and converts records to the columns of a fetched batch."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple

@@ -17,7 +17,7 @@ from aiokafka import AIOKafkaClient, AIOKafkaConsumer
 from aiokafka.protocol.metadata import MetadataRequest
 
 PAUSE_SECONDS = 0.25
-# So many requests in a row have no pause, because a start and a rebalance need several.
+# This many requests in a row have no pause, because a start and a rebalance need several.
 BURST_REQUESTS = 8
 
 

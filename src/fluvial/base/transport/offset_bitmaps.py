@@ -1,4 +1,8 @@
-"""Sets of records that can be most of a topic. They take at most a bit per offset, where an array would take eight bytes."""
+"""Sets of Kafka records as compressed bitmaps of their offsets, for sets that can cover most of a topic.
+
+An erasure lists the replaced records of result topics in this form. A bitmap takes at most a bit per offset, where an array would
+take eight bytes. Each partition is divided into blocks of `BLOCK_OFFSETS` offsets, with one bitmap for each.
+"""
 
 import zlib
 from dataclasses import dataclass, field
@@ -7,7 +11,7 @@ import numpy as np
 
 from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns
 
-# Part of the stored format. The bitmap of so many offsets has 128 KiB, so it fits into a record.
+# Part of the stored format. The bitmap of this many offsets has 128 KiB, so it fits into a record.
 BLOCK_OFFSETS = 1 << 20
 
 # The topic, the partition, and the number of a block.

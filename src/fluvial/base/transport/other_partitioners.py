@@ -1,4 +1,7 @@
-"""The default partitioners of the Kafka clients that do not use murmur2."""
+"""The default partitioners of the Kafka clients that do not use murmur2.
+
+They compute the partition that such a client has chosen for a record key. A resize and the logical partitions of rows need that.
+"""
 
 import zlib
 

@@ -1,4 +1,7 @@
-"""Records to publish, as columns. Nothing here performs I/O."""
+"""The records that a `Publisher` hands to its producer thread, as columns. Nothing here performs I/O.
+
+A column of keys or values is usually `Spans`: byte strings as starts and lengths in one buffer, where the length −1 is null.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -64,8 +67,8 @@ class OutgoingRecords:
         values: n strings.
         partitions: int64[n], a partition or `BY_KEY`; None if the key decides for all records.
         timestamps: int64[n], epoch ms or `NOW`; None if all records get the current time.
-        headers: those of each record; None if no record has any.
-        shared_headers: those that all records have besides. They cost much less.
+        headers: the headers of each record; None if no record has any.
+        shared_headers: further headers that all records have. They cost much less than headers for each record.
     """
 
     keys: Spans
@@ -110,7 +113,7 @@ def from_columns(
     timestamps: I64 | None,
     headers: HeaderColumns | None,
 ) -> OutgoingRecords:
-    """Return records from columns; see `Publisher.publish`.
+    """Return records from columns of equal length. ``partition`` is one number for all records, or one for each.
 
     Raises:
         ValueError: the columns have different lengths.

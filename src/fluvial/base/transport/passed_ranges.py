@@ -1,7 +1,8 @@
-"""The bad ranges that an operator has passed: their invalid records become dead letters, however many they are.
+"""Stores and reads the bad ranges that an operator has passed: their invalid records become dead letters, however many they are.
 
-They are entries in the list of erased records, the only control topic that workers, sinks and copiers may all read.
-An entry without a topic id applies to no record there.
+A bad range has so many invalid records that its partition pauses. `fluvial dead-letters discard --bad-range` passes it, which
+ends the pause. Passed ranges are stored in the topic that lists erased records ("the list"), because that is the only control
+topic that workers, sinks and copiers may all read. They have no topic id, so readers of erased records ignore them.
 """
 
 import logging
@@ -27,12 +28,13 @@ _ENTRY = "passed_range"
 
 @dataclass(frozen=True, slots=True)
 class PassedRange:
-    """The records that a topic had at one moment. ``topic`` is as in a `BadRange`.
+    """The records that a topic had when the operator passed it. ``topic`` is the name that dead letters have as their origin.
 
     Attributes:
-        end_offsets: by partition.
-        newest_ms: no timestamp was later. Unlike an id, that tells them from the records of a later topic of this name,
-            and still holds in an archive.
+        end_offsets: the end of each partition at that moment.
+        newest_ms: no record had a later timestamp. That tells these records from those of a later topic of the same name, and
+            unlike a topic id, it also works for records from an archive.
+        reason: the operator's explanation.
     """
 
     topic: str
@@ -41,13 +43,13 @@ class PassedRange:
     reason: str = ""
 
     def contains(self, partitions: I64, offsets: I64, timestamps: I64) -> Mask:
-        """Return which records of its topic it has."""
+        """Return which of some records of the topic are in the range."""
         ends = np.array([*self.end_offsets, 0], np.int64)[np.minimum(partitions, len(self.end_offsets))]
         return (offsets < ends) & (timestamps <= self.newest_ms)
 
 
 class PassedRanges:
-    """What one process knows of them: nothing until `refresh`, or without settings. Thread-safe."""
+    """One process's copy of the passed ranges. It is empty until `refresh`, and always without ``kafka``. Thread-safe."""
 
     def __init__(self, kafka: KafkaSettings | None = None) -> None:
         self._kafka = kafka
@@ -90,7 +92,7 @@ NOTHING_PASSED = PassedRanges()
 
 
 def store_passed_ranges(kafka: KafkaSettings, ranges: Sequence[PassedRange]) -> None:
-    """Add some to the list. Blocking.
+    """Add passed ranges to the list. Blocking.
 
     Raises:
         TransportError: Kafka does not accept them.

@@ -1,4 +1,8 @@
-"""Ends the wait of a command for a partition that is paused at a bad range. The wait could last for days."""
+"""Ends the wait of a command for a service that has paused a partition at a bad range. The wait could last for days.
+
+A bad range has so many invalid records that the service stops there, until they are valid or an operator passes them. The service
+reports the range in the metadata of its commits.
+"""
 
 from collections.abc import Iterable
 from functools import cached_property
@@ -16,7 +20,7 @@ PATIENCE_SECONDS = 10.0
 
 
 class PauseWatch:
-    """Follows the commits for which somebody waits. Its methods take the newest positions, and block if any is paused."""
+    """Watches the commits of a group for pauses. Pass it the newest positions at each poll; it reads Kafka if any is paused."""
 
     def __init__(self, kafka: KafkaSettings) -> None:
         self._kafka = kafka
@@ -39,7 +43,7 @@ class PauseWatch:
         return {one: now - since for (one, _, _), since in self._paused_since.items() if not self._passed.covers(one)}
 
     def require_no_pause(self, positions: Iterable["GroupPosition"]) -> None:
-        """Raise a `BadRangeError` if one has stood at a bad range for `PATIENCE_SECONDS`."""
+        """Raise a `BadRangeError` if a partition has stood at a bad range for `PATIENCE_SECONDS`."""
         for bad_range, seconds in self.measure_pauses(positions).items():
             if seconds >= PATIENCE_SECONDS:
                 raise BadRangeError(bad_range)

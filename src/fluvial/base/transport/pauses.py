@@ -1,7 +1,9 @@
 """The partitions that a worker or sink has paused at a bad range. All others go on.
 
-A paused partition is not fetched, and commits its bad range as a note, from which its next owner learns of it. From time to
-time, its first unfinished batch is fetched again. That ends the pause, unless the limit refuses it once more.
+A bad range has more invalid records than the limit on dead letters allows. A paused partition is not fetched. Its commits have
+the bad range in their metadata, from which the partition's next owner learns of it. From time to time, its first unfinished batch
+is fetched again. That ends the pause, unless the limit refuses the batch once more. It no longer does if the records have become
+valid, or an operator has passed the range.
 """
 
 import asyncio
@@ -49,7 +51,8 @@ class Pauses:
         self._clock = clock
         self.limits = limits
         self._retries: dict[TP, _Retry] = {}
-        # The first offset of the refused batch: while a partition is not fetched, and then until that batch is back.
+        # The first offset of each refused batch. It is in `_stopped` while the partition is not fetched, and in `_rewound` from
+        # the retry until that batch has arrived again.
         self._stopped: dict[TP, int] = {}
         self._rewound: dict[TP, int] = {}
         self._has_stopped = asyncio.Event()
@@ -57,7 +60,7 @@ class Pauses:
         app.pauses = self
 
     def restore(self, committed: Mapping[TP, BadRange | None]) -> None:
-        """Take the notes of an assignment. All its partitions are fetched, and stop again when they reach their ranges."""
+        """Take over the committed bad ranges after an assignment. All partitions are fetched, and stop again at their ranges."""
         self._stopped.clear()
         self._rewound.clear()
         for tp, bad_range in committed.items():
@@ -99,7 +102,7 @@ class Pauses:
         self._polling.fire()
 
     def retry_soon(self) -> None:
-        """End the waits, because the declarations have changed."""
+        """Make all retries due now. Call it when the declarations have changed."""
         for retry in self._retries.values():
             retry.due_at = self._clock()
 
@@ -108,14 +111,14 @@ class Pauses:
         return {tp: one.bad_range for tp, one in self._retries.items() if self.limits.find_bad_range(*tp)}
 
     async def wait_for_stop(self) -> BadRange:
-        """Return the bad range of the first partition that is stopped."""
+        """Wait until a partition is paused, and return its bad range."""
         while not self._stopped:
             self._has_stopped.clear()
             await self._has_stopped.wait()
         return self._retries[min(self._stopped)].bad_range
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Return the metric."""
+        """Yield the metric that counts the paused partitions."""
         yield describe_pauses(str(self._app.conf.id), self.list_bad_ranges().values())
 
     async def _retry_due(self) -> None:

@@ -1,5 +1,8 @@
 """The thread that owns a publisher's confluent-kafka producer: it passes records on, and collects their delivery reports.
 
+The publisher hands it records in chunks, and the thread counts their outcomes in a `DeliveryChunk`. A chunk is settled when each
+of its records is acknowledged or has failed. The linger is the time for which librdkafka lets a record wait for others.
+
 The event loop cannot do that: polling also requests OAuth tokens, and waits for the GIL once for each record.
 """
 
@@ -33,7 +36,7 @@ POLL_SECONDS = 0.005
 IDLE_POLL_SECONDS = 0.5
 # Not all brokers know a new topic at once, and a broker that has just started may know none.
 MISSING_SECONDS = 30.0
-# Other threads can get the GIL after so many records.
+# Other threads can get the GIL after this many records.
 RECORDS_PER_TURN = 4_096
 # The first lookups may be answered on the bootstrap connection, which librdkafka then closes.
 START_LOOKUPS = 3
@@ -83,7 +86,7 @@ class ProducerThread:
             "enable.idempotence": True,
             "partitioner": "murmur2_random",
             "linger.ms": options.linger_ms,
-            # See `expire`.
+            # No limit: the publisher measures the time itself, and calls `expire`.
             "message.timeout.ms": 0,
             "topic.metadata.propagation.max.ms": int(1000 * MISSING_SECONDS),
             # No limits: the publisher waits for capacity, whereas a full queue would refuse records.
@@ -112,7 +115,7 @@ class ProducerThread:
         self._hurry_after_pause()
 
     def send_few(self, chunk: DeliveryChunk, records: Sequence[Record], headers: Sequence[Headers]) -> None:
-        """Like `send`. The calls of one turn of the event loop are one job."""
+        """Queue a few records as pairs of key and value. All calls in one turn of the event loop become one job of the thread."""
         if not self._few:
             self._loop.call_soon(self._enqueue_few)
         self._few.append((chunk, records, headers))
@@ -253,14 +256,14 @@ class ProducerThread:
             self._speed_up_start(chunks[0][0].delivery.topic)
 
     def _end_producing(self, chunk: DeliveryChunk, callback: ReportCallback) -> None:
-        """Is called when librdkafka has got or refused all records of a chunk."""
+        """A hook for subclasses, which is called when librdkafka has accepted or refused each record of a chunk."""
 
     def _produce_chunk(self, chunk: DeliveryChunk, records: OutgoingRecords, callback: ReportCallback) -> None:
         self._produce(chunk, records, repeat(callback))
         self._end_producing(chunk, callback)
 
     def _speed_up_start(self, topic: str | None) -> None:
-        """Request metadata: once connected, librdkafka asks for its producer id after these, or else after half a second."""
+        """Request metadata a few times. A connected librdkafka then asks for its producer id at once, not after half a second."""
         self._is_starting = False
         with contextlib.suppress(KafkaException):
             for _ in range(START_LOOKUPS):
@@ -295,7 +298,7 @@ class ProducerThread:
         arguments: list[Iterable[Any]] = [remaining_topics, records.values.as_iterable(), keys, partitions, callbacks]
         produce: Callable[..., None] = self._client.produce
         if records.timestamps is not None or records.headers is not None or records.shared_headers:
-            # By position, because keywords cost as much as the headers. The first is another name for the callback.
+            # Arguments are positional, because keywords cost as much as the headers. The None is for the callback's alias.
             timestamps = repeat(NOW) if records.timestamps is None else records.timestamps.tolist()
             arguments += [repeat(None), timestamps, _list_headers(records)]
         calls = map(produce, *arguments, strict=False)

@@ -1,6 +1,10 @@
 """The publisher: columns of records into Kafka, each acknowledged by all in-sync replicas or reported as failed.
 
-A trace travels in a header of the first record of those that are published together.
+Each call of `publish` returns a `Delivery`, which can be awaited. Its records go to a `ProducerThread` in chunks, and a chunk is
+admitted when the limits on unacknowledged records leave room for it. A chunk is settled when each of its records is acknowledged
+or has failed. In a command that changes the deployment, publishing first checks that the command still has its lease.
+
+The module also writes and reads the header of OpenTelemetry traces, which only the first record of a batch has.
 """
 
 import asyncio
@@ -80,7 +84,7 @@ class Publisher:
         self._pending: set[Delivery] = set()
         self._failures: list[Delivery] = []
         self._next_check: asyncio.TimerHandle | None = None
-        #: See `UnacknowledgedChunks`. Set it before entering the publisher.
+        #: Is called with the topic when records that have waited for seconds are acknowledged. Set it before entering.
         self.on_slow_progress: Callable[[str], None] = lambda topic: None
         #: `publish` adds these to each record.
         self.shared_headers: Headers = []
@@ -173,7 +177,7 @@ class Publisher:
         return delivery.future
 
     def forget_topics(self) -> None:
-        """Let later records find their topics anew: librdkafka would refuse one that was deleted and created again."""
+        """Use a new client for later records: librdkafka would refuse a topic that was deleted and created again."""
         self._producer.renew()
 
     def hurry(self) -> None:
@@ -307,7 +311,7 @@ class Publisher:
 
 
 def add_trace_header(headers: HeaderColumns, records: int, span: TraceSpan | None) -> HeaderColumns:
-    """Return the headers of some records, of which the first also has that of a span."""
+    """Return the header columns of a number of records, with the ``traceparent`` of a span added to the first record."""
     if span is None or not records:
         return headers
     return {**headers, TRACEPARENT: [span.traceparent.encode(), *[None] * (records - 1)]}

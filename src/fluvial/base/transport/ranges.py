@@ -48,7 +48,13 @@ OffsetRanges = Mapping[int, tuple[int, int | None]]
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """The ``group`` is never joined, but the user needs the permission to describe it."""
+    """The options of a `RecordReader`.
+
+    Attributes:
+        group: the consumer group. It is never joined, but the user needs the permission to describe it.
+        fetches: librdkafka's options for the size of fetches, such as `SMALL_FETCHES` or `LARGE_FETCHES`.
+        silence_seconds: a read fails if no record arrives for this long.
+    """
 
     group: str = "fluvial-reader"
     fetches: Mapping[str, int] = field(default_factory=dict)
@@ -58,7 +64,7 @@ class ReadOptions:
 def read_range(
     kafka: KafkaSettings, topic: str, ranges: OffsetRanges, options: ReadOptions | None = None
 ) -> Iterator[tuple[int, PlainRecord]]:
-    """Connect, yield what `RecordReader.read_range` yields, and disconnect."""
+    """Connect, yield the committed records in some ranges of offsets with their partitions, and disconnect."""
     with closing(RecordReader(kafka, options or ReadOptions())) as reader:
         yield from reader.read_range(topic, ranges)
 
@@ -93,7 +99,7 @@ class RecordReader:
             yield place, record
 
     def close(self) -> None:
-        """Give up the connections. After a failed or abandoned read, they are closed."""
+        """Return the consumer to the pool of clients. After a failed or abandoned read, close it instead."""
         if self._lease is None:
             return
         if self._is_assigned:

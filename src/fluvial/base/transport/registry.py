@@ -36,7 +36,7 @@ RETRIES = 3
 
 
 class Registry:
-    """A client of the registry, and a `SchemaSource`. Thread-safe.
+    """A client of the registry, from which decoders get the schemas of records (a `SchemaSource`). Thread-safe.
 
     Known schemas are cached indefinitely, because the schema of an id never changes. An unknown id is requested again after
     ``unknown_seconds``, so that a stream of invalid ids does not become a stream of requests.
@@ -248,7 +248,7 @@ class Registry:
         return self.by_id(latest.schema_id), is_compatible
 
     def can_follow(self, subject: str, schema: Mapping[str, Any], version: int) -> bool:
-        """Return whether a schema is compatible with one version of a subject.
+        """Return whether a schema is compatible with the given version of a subject.
 
         Raises:
             RegistryUnavailableError: see `by_id`.
@@ -417,7 +417,10 @@ class Registry:
             raise self._unavailable(what, LookupError("it has no subjects, so it may still be loading them"))
 
     def _request(self, what: str, call: Callable[..., Any], *arguments: Any) -> Any:
-        """Call the client. `SchemaRegistryError` is a response of the registry, all other errors mean that there was none."""
+        """Call the client, and retry during an outage if the command waits for that. ``what`` names the object in errors.
+
+        A `SchemaRegistryError` is a response of the registry. All other errors mean that there was none.
+        """
         while True:
             try:
                 response = call(*arguments)
@@ -437,7 +440,7 @@ class Registry:
                 return response
 
     def _change(self, what: str, call: Callable[..., Any], *arguments: Any) -> Any:
-        """Like `_request`. A command may lose its lease while it waits for the registry, so each attempt checks that."""
+        """Send a request that changes the registry. Each attempt checks the command's lease, which it may lose while waiting."""
 
         def call_with_lease() -> Any:
             require_lease()

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 
 log = logging.getLogger(__name__)
 
-# As long as a publisher waits for Kafka.
+# How long a command waits in each outage. A publisher waits just as long for Kafka.
 OUTAGE_SECONDS = 120.0
 RETRY_SECONDS = 1.0
 

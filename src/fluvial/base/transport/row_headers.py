@@ -12,11 +12,12 @@ from fluvial.base.formats.record_batches import header_values
 RETRY_ID_HEADER = "fluvial-retry-id"
 # The names of the columns for which the sender has given no value, separated by commas.
 UNSTATED_HEADER = "fluvial-unstated"
-# In the place of these names: all columns in which the record has null. An import gives all its records the same headers.
+# A value of `UNSTATED_HEADER` that stands for all columns in which the record has null. Imports use it, because they give all
+# their records the same headers.
 ALL_NULLS = "*"
-# The key of the record forgets its earlier versions, so that later records count whatever these were.
+# Makes the table forget the version that it has stored for the record's key, so that later records count even with a lower one.
 RESET_HEADER = "fluvial-reset-version"
-# The event takes the place of the stored one with its identity, instead of being a conflict.
+# The event takes the place of the stored one with its identity, instead of becoming a dead letter as a conflict.
 REPLACE_HEADER = "fluvial-replace"
 ROW_HEADERS = (RETRY_ID_HEADER, UNSTATED_HEADER, RESET_HEADER, REPLACE_HEADER)
 
@@ -24,7 +25,7 @@ RETRY_ID_BYTES = 8
 
 
 def list_retry_ids(first: bytes, numbers: I64) -> list[bytes]:
-    """Return the values of `RETRY_ID_HEADER` that are so far after another. Tables store neighbours more cheaply."""
+    """Return the retry id ``first`` plus each of ``numbers``, as header values. Tables store consecutive ids more cheaply."""
     retry_ids = (np.frombuffer(first, ">i8") + numbers).astype(">i8")
     return list(retry_ids.view(f"V{RETRY_ID_BYTES}").tolist())
 

@@ -1,4 +1,8 @@
-"""The gaps in result topics that sinks have skipped. They are in the topic of the deployment, each under its own key."""
+"""Records that a sink has skipped a gap: records of a result topic that Kafka deleted before the sink read them.
+
+The view's Cassandra table then lacks changes until it is rebuilt, which `fluvial status` shows. The deployment topic has one key
+for each such result topic, whose value is the generation of the view at the time of the gap.
+"""
 
 import asyncio
 import logging
@@ -15,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 async def record_sink_gap(settings: Settings, generations: Mapping[str, int], topic: str) -> None:
-    """Record that a table lacks changes, if its result topic is one of those with a generation in ``generations``."""
+    """Record a gap in a result topic. ``generations`` has the generation of each view by its topic; others are ignored."""
     if topic not in generations:
         return
     try:

@@ -1,5 +1,8 @@
 """The time that counts towards a stall. It tells work that gets little CPU time from work that is stuck.
 
+A worker or sink stops itself if a partition makes no progress within a time limit, which its watchdog measures with a
+`StallClock`. A job is a function that runs in a `MeasuredPool`.
+
 While a long job computes, only its CPU time counts. So a batch that a whole core finishes within the limit is also within the
 limit on a tenth of a core. Jobs are registered for the whole process, because one can wait for another, as for a compilation.
 """
@@ -16,7 +19,7 @@ _Clock = Callable[[], float]
 MIN_SHARE_OF_CORE = 0.005
 MIN_SHARE_OF_PROCESS = 0.2
 
-# One for each running job. The lock keeps its thread alive while the clock is read.
+# The CPU clock of each running job. The lock keeps the job's thread alive while its clock is read.
 _job_clocks: set[_Clock] = set()
 _job_clocks_lock = threading.Lock()
 
@@ -62,7 +65,7 @@ class StallClock:
         self._process_seconds = time.process_time()
 
     def count(self, interval_seconds: float) -> float:
-        """Return how much counts of the interval since the last call.
+        """Return how many seconds of the interval since the last call count towards a stall.
 
         Pass its planned length. If it has lasted longer, the process or its event loop could not run.
         """

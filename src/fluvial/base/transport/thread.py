@@ -1,4 +1,10 @@
-"""aiokafka in a thread of its own: group membership, requests to brokers, and their time limits."""
+"""The thread in which aiokafka's consumer runs for a worker or sink: group membership, fetches, seeks and commits.
+
+`ConsumerThread` extends Faust's thread, and wraps private methods of aiokafka to pace the fetches, commit metadata, change the
+subscription and set the time limits of requests. `StickyAssignor` divides the partitions among the members of a group. A position
+is the next offset to read, which the app sets after each assignment. A drain is the time in which a member finishes its batches
+and stores its state, before it joins the group again.
+"""
 
 import asyncio
 import contextlib
@@ -27,8 +33,8 @@ from fluvial.base.transport.metadata_requests import correct_metadata_requests
 from fluvial.errors import TransportError
 
 CLOSE_SECONDS = 10.0
-# After these times, a broker that hangs or is unreachable is abandoned for its successor: a fetch may return megabytes, but a
-# heartbeat has to reach the next coordinator within the session.
+# After these times, a broker that hangs or is unreachable is abandoned for the broker that takes over: a fetch may return
+# megabytes, but a heartbeat has to reach the next coordinator within the session.
 FETCH_SECONDS = 30.0
 HEARTBEAT_SECONDS = 10.0
 RETRY_MS = 500
@@ -172,7 +178,10 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         return [(node, EncodedFetch(request)) for node, request in requests], *other_actions
 
     async def _commit_with_metadata(self, commit: Callable[[Any], Awaitable[None]], offsets: Mapping[Any, Any]) -> None:
-        """Faust commits none. If it is too large, commit the offsets alone; the next commit has shorter metadata."""
+        """Commit offsets with the consumer's metadata, which Faust would leave out.
+
+        If the metadata is too large, commit the offsets alone; the next commit has shorter metadata.
+        """
         consumer = self.consumer
         metadata = {tp: consumer.commit_metadata.get(ensure_TP(tp), "") for tp in offsets}
         try:
@@ -192,7 +201,10 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
     async def _take_assignment(
         self, take: Callable[..., Awaitable[None]], generation: int, member_id: str, protocol: str, encoded: bytes
     ) -> None:
-        """Refuse the assignment of a crashed predecessor with other topics, which Kafka gives to a static member."""
+        """Accept an assignment, unless it was made for other topics.
+
+        Kafka gives a static member the assignment of the crashed process that had its id, which may have read other topics.
+        """
         consumer = self._ensure_consumer()
         assignor = consumer._coordinator._lookup_assignor(protocol)
         assignment = Assignment.decode(encoded)

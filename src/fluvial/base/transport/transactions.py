@@ -41,12 +41,12 @@ FENCED = "is fenced: another producer has it, or it has timed out"
 
 _FENCED_CODES = frozenset({KafkaError._FENCED, KafkaError.INVALID_PRODUCER_EPOCH, KafkaError.PRODUCER_FENCED})
 _REJECTED_CODES = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_TIMESTAMP, KafkaError.INVALID_RECORD})
-# These only follow another error of the transaction, which has the reason.
+# These errors are only consequences of an earlier error in the transaction, which has the real reason.
 _CONSEQUENCES = frozenset({KafkaError._STATE, KafkaError._FATAL, KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT})
 
 
 def fence_publishers(kafka: KafkaSettings, transactional_id: str) -> None:
-    """Do what entering a `TransactionalPublisher` does to earlier ones. Blocking; raises `TransportError`."""
+    """Fence all producers with a transactional id, and end their open transaction. Blocking; raises `TransportError`."""
     options = {"transactional.id": transactional_id, "log_level": 2}
     with kafka_errors(f"end the transactions of {transactional_id}"):
         producer = open_producer(kafka, librdkafka_producer_config(kafka) | options)
@@ -54,7 +54,9 @@ def fence_publishers(kafka: KafkaSettings, transactional_id: str) -> None:
 
 
 class TransactionalProducerThread(ProducerThread):
-    """Begins a transaction with its first record. The futures of its methods never finish if the thread stops.
+    """The thread of a `TransactionalPublisher`. It begins a transaction at the first record after the previous one.
+
+    The futures of its methods never finish if the thread stops.
 
     Attributes:
         failure: why a record of the open transaction has failed; None if none has.
@@ -267,7 +269,7 @@ class TransactionalPublisher(Publisher):
     async def publish_or_abort(self, records_by_topic: Mapping[str, Sequence[ProducerRecord]]) -> str | None:
         """Publish all records of a new transaction; those of each topic are acknowledged before the next ones are sent.
 
-        If one is invalid or too large, abort the transaction and return the reason. Another one may follow then.
+        If one is invalid or too large, abort the transaction and return the reason. A new transaction may follow then.
 
         Raises:
             PublishError: a record has failed for another reason, or the transaction cannot be aborted.

@@ -1,4 +1,9 @@
-"""A truncation is one record in the source, but every partition of the copy needs it. Pure."""
+"""Spreads the truncation of a source table over all partitions of its copy. Nothing here performs I/O.
+
+A copier converts an external topic, the source, into a topic of fluvial, the copy. A truncation (``TRUNCATE``) is one record in
+the source, but every partition of the copy needs it. So it is published several times, with record keys that lead to each
+partition.
+"""
 
 from functools import cache
 
@@ -39,6 +44,7 @@ def spread_truncations(keys: Spans, partitions: int) -> tuple[I64, Spans]:
 
 @cache
 def _list_keys(partitions: int) -> list[bytes | None]:
+    """Return one truncation key for each partition, found by trying numbered keys."""
     candidates: list[bytes] = []
     keys: dict[int, bytes] = {}
     while len(keys) < partitions:

@@ -1,1 +1,1 @@
-"""Shared by the gateway and the API: API keys, rate limits, and the restriction to this machine."""
+"""Shared by the gateway and the API: the HTTP server, API keys, rate limits, access logs, and rejecting remote requests."""

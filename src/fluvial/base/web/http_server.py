@@ -23,9 +23,9 @@ from fluvial.settings import ApiSettings, GatewaySettings
 MAX_HEADER_BYTES = 64 << 10
 # What asyncio reads from a TLS connection at a time: one record. Each connection has a buffer of that size, by default 256 KiB.
 TLS_READ_BYTES = 16 << 10
-# A full server still answers these requests. Otherwise a supervisor would restart it, and its clients would fill the others.
+# A full server still answers these requests. Otherwise a supervisor would restart it, and its clients would fill other servers.
 PROBES = tuple(f"GET {path} ".encode() for path in ("/healthz", "/readyz", "/metrics"))
-# So many connections beyond the limit may wait for so long to send one of them.
+# How many connections beyond the limit are kept as spares, and how long each has to send one of the `PROBES`.
 SPARE_CONNECTIONS, SPARE_SECONDS = 64, 2.0
 
 

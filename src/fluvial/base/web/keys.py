@@ -56,7 +56,8 @@ class ApiKeyError(FluvialError):
 class Grant:
     """Permissions of a caller. Empty ``topics`` mean all topics; but with ``tables`` and no topics, the caller can only read.
 
-    ``prefix``: required beginning of each event's record key. ``tables``: the permissions to read.
+    ``prefix`` is the required beginning of each event's record key. ``tables`` has the permissions to read: names of views,
+    ``table:NAME``, `ALL_VIEWS`, `ALL_TABLES` or `STATUS_PERMISSION`. A rate of 0 means the server's default.
     """
 
     name: str
@@ -83,7 +84,7 @@ ANONYMOUS_READER = Grant("anyone", tables=(ALL_VIEWS, ALL_TABLES))
 
 @dataclass(frozen=True, slots=True)
 class StoredKey:
-    """A key as it is stored."""
+    """An API key as it is stored, with only its digest. ``created``, ``revoked`` and ``expires`` are ISO 8601 times."""
 
     id: str
     digest: str

@@ -1,1 +1,1 @@
-"""The columnar Avro codec, and the client of the schema registry."""
+"""The columnar Avro codec, and how the types and rules of SQL tables are stored in Avro schemas."""

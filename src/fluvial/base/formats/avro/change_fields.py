@@ -1,4 +1,8 @@
-"""What the copier tells the workers about each change of an external changing table, besides its values."""
+"""The extra fields in which the copier tells the workers about each change of a database's table, besides its values.
+
+The copier converts a topic of change data (the source) into the records of a changing table, one with a primary key. Workers need
+these fields to apply the changes in order, and to count doubts: reasons why a copied row may differ from the database's.
+"""
 
 from enum import StrEnum
 
@@ -8,9 +12,10 @@ UNCHANGED = "__change_unchanged"
 CHANGE_TABLE = "__change_table"
 # A checksum of those parts of the source's record key that are not in the primary key.
 CHANGE_KEY = "__change_key"
-# "log/ordinal": within one log, the ordinals sort like the commits. It orders changes that have the same time.
+# A position in the database's log, as "log/ordinal". Within one log, the ordinals sort like the commits. It orders changes that
+# have the same time.
 CHANGE_SEQUENCE = "__change_sequence"
-# A `Doubt`.
+# The value of a `Doubt`, if the copier has one about this change.
 DOUBT = "__change_doubt"
 CHANGE_TYPES = {
     UNCHANGED: "VARCHAR",
@@ -49,6 +54,6 @@ _EXPLANATIONS: dict[str, str] = {
 
 
 def describe_doubt(table: str, doubt: str, count: int) -> str:
-    """Return the warning for so many rows."""
+    """Return the warning for users that ``count`` rows of a table have a doubt."""
     rows = "1 row" if count == 1 else f"{count:,} rows"
     return f"{rows} of table {table} may differ from the source: {_EXPLANATIONS.get(doubt, doubt)}"

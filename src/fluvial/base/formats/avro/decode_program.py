@@ -1,4 +1,9 @@
-"""Compiles a writer's and a reader's schema into a program of `decode_kernel`, by Avro's resolution rules."""
+"""Compiles a writer's and a reader's schema into a program of `decode_kernel`, by Avro's resolution rules.
+
+`decode_kernel` is a small interpreter, compiled with numba, that decodes Avro data into columns. An instruction is four integers:
+an operation and up to three operands. A slot is the number of an output column among those of its kind, and a span is the
+position and length of a string or bytes. The decoder adds one program for each writer schema that it meets.
+"""
 
 import struct
 from dataclasses import dataclass, field
@@ -47,7 +52,12 @@ def _are_plain_numbers(*shapes: AvroType) -> bool:
 class DecodeProgram:
     """Programs for any number of writer schemas, in sequence, with the constants (symbols, defaults) that they use.
 
-    ``code`` is the kernel's array; ``field_names`` has the field of each instruction by its position.
+    Attributes:
+        layout: the output column of each field of the reader's schema.
+        code: the instructions and jump tables of all programs.
+        field_names: the field of each instruction by its position, for error messages.
+        default_items: the greatest number of items in the default of a list.
+        uses_text_constants: whether decoded strings can point into ``constants``, which must then follow the input buffer.
     """
 
     layout: ColumnLayout
@@ -57,7 +67,8 @@ class DecodeProgram:
     default_items: int = 0
     uses_text_constants: bool = False
     _field: str = ""
-    # Whether the field is a column in two schemas of a table. After the undo of a widening, the values that fit still count.
+    # Whether the current field is a SQL column in both schemas. Its number type may then be narrowed, so that the values that fit
+    # are still read after a widening of the column was undone.
     _may_narrow: bool = False
     _start: int = 0
     _loops: int = 0
@@ -181,7 +192,7 @@ class DecodeProgram:
             self._emit(kernel.FAIL, kernel.SCHEMA_MISMATCH)
 
     def _nested(self, writer: AvroType, column: ColumnSpec) -> None:
-        """Check a value, and note where it begins and ends as two empty spans."""
+        """Check a list, map or record without decoding it, and note where it begins and ends as two empty spans."""
         self._emit(kernel.FIXED, column.slot, 0)
         self._skip(writer, text_slot=column.slot + 1)
         self._emit(kernel.FIXED, column.slot + 1, 0)
@@ -267,7 +278,7 @@ class DecodeProgram:
             self._emit(ops.get(writer.kind, kernel.ITEM_LONG_AS_DOUBLE), column.slot)
 
     def _skip(self, writer: AvroType, text_slot: int | None = None) -> None:
-        """With ``text_slot``, strings are read into that slot, which checks their UTF-8."""
+        """Emit code that skips a value. With ``text_slot``, its strings are read into that slot, which checks their UTF-8."""
         match writer.kind:
             case "null":
                 pass

@@ -1,7 +1,9 @@
-"""Columns from Confluent-framed Avro records, written with any mix of schemas, without a Python object per event.
+"""Decodes Avro records into columns, without a Python object per record. Their writers may have used any mix of schemas.
 
-`fluvial.base.formats.avro.decode_program` compiles the schemas, and `fluvial.base.formats.avro.transcoder` handles the
-types that it does not support.
+Each value is framed as by Confluent: a 0 byte and a schema id precede it, unless a header has the id. `decode_program` compiles
+each writer schema into a program, which the compiled loop `decode_kernel` runs. A program's entry point is where it begins.
+Types that the loop does not support are first converted row by row (`transcoder`). A mark is a record without a value, with which
+workers end an epoch; it becomes a blank row.
 """
 
 from collections.abc import Mapping
@@ -64,8 +66,8 @@ class Decoder:
 
     Rows are converted from their writer schema by Avro's resolution rules. Fields of the reader schema can be numbers,
     booleans, strings, bytes, fixed, enums (each also nullable), and arrays of strings or doubles. Decimals, unions of numbers
-    and nullable arrays are supported, too, but slower: fastavro decodes them row by row. For SQL tables, see
-    `fluvial.base.formats.avro.table_decoding`.
+    and nullable arrays are supported, too, but slower: fastavro decodes them row by row. If the reader schema
+    describes a SQL table, `TableBatch` then converts the values to the table's types and checks its constraints.
     """
 
     def __init__(self, reader_schema: Any, schemas: SchemaSource) -> None:
@@ -74,7 +76,7 @@ class Decoder:
         Raises:
             SchemaError: the reader schema is invalid, or one of its fields has no columnar form.
         """
-        #: Where it looks up the schemas of writers.
+        #: Provides the schemas of writers by their ids.
         self.source = schemas
         self._reader_schema = reader_schema
         self._ratios: dict[int, Mapping[str, tuple[int, int]]] = {}
@@ -90,7 +92,7 @@ class Decoder:
             self._layout = column_layout(self._reader)
         self._program = DecodeProgram(self._layout)
         self._lock = Lock()
-        # By the number of marks, which is 0 or 1.
+        # The cached results for an empty batch and for a batch of one mark, by the number of records.
         self._blank_events: dict[int, EventColumns] = {}
         self._snapshot = _Snapshot(np.zeros(0, np.int64), np.zeros(0, np.uint8), {}, 0, False, {}, {})
 
@@ -241,6 +243,10 @@ def _distinct(ids: I64) -> list[int]:
 def _run_kernel(
     layout: ColumnLayout, snapshot: _Snapshot, value: Spans, frame: int, entry: I64
 ) -> tuple[dict[str, Column], U8, I64]:
+    """Decode values, skipping ``frame`` bytes of each. ``entry`` has each row's entry point, or −1 to leave it blank.
+
+    Return the columns, each row's error code, and the position of the instruction at which it has failed.
+    """
     n = len(value)
     kinds = [c.kind for c in layout.columns]
     n_spans, n_strings, n_double_lists = kinds.count("span"), kinds.count("strings"), kinds.count("doubles")

@@ -1,4 +1,4 @@
-"""The fields of Avro records, and the kinds of their values."""
+"""Looks up fields in Avro record schemas, and classifies their types, to check the declarations that refer to them."""
 
 from collections.abc import Mapping
 from typing import Any, Literal
@@ -36,7 +36,7 @@ def field_type(schema: RecordSchema, name: str, where: str) -> Any:
 
 
 def field_kind(avro_type: Any) -> FieldKind:
-    """Return what the values of an Avro type are."""
+    """Return the broad kind of an Avro type's values, such as text, number or time."""
     avro_type = without_null(avro_type)
     if isinstance(avro_type, list):
         return "number" if all(field_kind(branch) in ("integer", "number") for branch in avro_type) else "other"
@@ -57,7 +57,7 @@ def without_null(avro_type: Any) -> Any:
 
 
 def _is_readable(field: Mapping[str, Any]) -> bool:
-    """The decimals and nested values of a SQL table are decoded as bytes, which only views interpret."""
+    """Return false for a SQL table's decimals and nested values: they are decoded as bytes, which only views interpret."""
     if SQL_TYPE not in field:
         return True
     sql_type = parse_sql_type(field[SQL_TYPE])
@@ -65,6 +65,7 @@ def _is_readable(field: Mapping[str, Any]) -> bool:
 
 
 def copy_field(schema: RecordSchema, name: str, where: str) -> dict[str, Any]:
+    """Return the name, type and default of a field. Raises the same errors as `field_type`."""
     for field in schema["fields"]:
         if field["name"] == name:
             if not _is_readable(field):

@@ -1,4 +1,8 @@
-"""Schema ids in record headers: Confluent's newer serializers can put them there instead of in front of the value."""
+"""Finds the writer schema of each record, by the id in front of its value or in a header.
+
+Confluent's newer serializers can put an id or a GUID into a header, instead of the frame (a 0 byte and the id) in front of the
+value. Decoders keep ids in integer arrays, so each GUID gets a local id: a number above all of the registry's ids.
+"""
 
 from collections.abc import Collection
 from threading import Lock
@@ -31,7 +35,7 @@ class WriterSchemas:
     """The schemas of records, by the ids in front of their values, or by local ids for the GUIDs in headers. Thread-safe."""
 
     def __init__(self, schemas: SchemaSource, read_names: Collection[str] = ()) -> None:
-        """Fields are renamed for a reader of ``read_names``; see `apply_writer_aliases`."""
+        """A writer's field that is not in ``read_names``, the reader's names, is renamed to one of its aliases that is."""
         self._schemas = schemas
         self._read_names = read_names
         self._lock = Lock()
@@ -44,7 +48,7 @@ class WriterSchemas:
         return self._guids.get(schema_id, schema_id)
 
     def by_id(self, schema_id: int) -> Any:
-        """Return the schema of an id; see `SchemaSource.by_id`."""
+        """Return the schema of a registry's id or a local id. Raises `UnknownSchemaError` or `RegistryUnavailableError`."""
         schema = self._schemas.by_id(self.original_id(schema_id))
         self._known_ids.add(schema_id)
         return apply_writer_aliases(schema, self._read_names) if self._read_names else schema
@@ -59,9 +63,9 @@ class WriterSchemas:
         return self._known_ids.issuperset(ids[ids >= 0].tolist())
 
     def framed(self, records: RecordColumns, stage: str) -> tuple[Spans, I64, list[RowError]]:
-        """Return the records' values, their schema ids (see `frame_ids`), and the errors of invalid headers.
+        """Return the records' values, their schema ids (negative where there is none), and the errors of invalid headers.
 
-        Values without frame begin `FRAME` bytes before their first byte, so that all data begin at the same distance.
+        The span of a value whose id is in a header begins `FRAME` bytes early, so that a decoder can skip a frame in all values.
 
         Raises:
             RegistryUnavailableError: a GUID is not known yet, and the registry is unavailable.

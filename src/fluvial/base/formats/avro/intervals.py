@@ -1,4 +1,4 @@
-"""The texts in which records have an ``INTERVAL``. Avro's own duration has neither a sign nor microseconds."""
+"""Parses and formats the texts that store an ``INTERVAL`` in records. Avro's duration has neither a sign nor microseconds."""
 
 import re
 from decimal import Decimal
@@ -13,7 +13,7 @@ _MAX_COUNT = 2**31 - 1
 
 
 class Interval(NamedTuple):
-    """Its parts are independent, because months and days vary in length."""
+    """A SQL interval. Its three parts are independent, because months and days vary in length."""
 
     months: int = 0
     days: int = 0

@@ -1,6 +1,12 @@
-"""Avro schemas: by name from files and by id from a registry, as frozen trees with a column per field; the codec of records.
+"""Parses and loads Avro schemas, maps their fields to columns, and encodes and decodes single records.
 
-Dead letters, checkpoints and alerts are encoded one by one: they are few. Events have a columnar codec.
+- `parse_type` turns a schema into a tree of `AvroType`.
+- `column_layout` gives each field of a record its column in the columnar codec, which handles events. The kinds of columns are
+  "long", "double", "span" (a string or bytes), and the lists "strings" and "doubles".
+- `load_schema` reads a schema from a file by its name, and a `SchemaSource`, such as the registry, returns one by its id.
+- `DatumWriter` and `DatumReader` handle dead letters, checkpoints and alerts one by one, because these are few.
+
+A datum is one encoded value. In Kafka it is framed: a 0 byte and the id of its schema precede it.
 """
 
 import io
@@ -101,7 +107,7 @@ _parse_repeated = lru_cache(maxsize=256)(_parse_text)
 def writer_schema(schema: Schema) -> Any:
     """Return a schema without what does not matter for its writer's data: defaults, and invalid decimal types.
 
-    Avro demands to ignore both there. fastavro would reject the schema.
+    Avro says to ignore both in a writer's schema, but fastavro would reject the schema if they are invalid.
     """
     return schema if _nesting(schema) > 2 * MAX_DEPTH else _written(schema)  # `parse_type` rejects deep schemas
 
@@ -130,7 +136,7 @@ def time_ratios(writer: Schema, reader: Schema) -> dict[str, tuple[int, int]]:
 
 
 def times_per_second(record: Schema) -> dict[str, tuple[tuple[str, ...], int]]:
-    """Return the aliases and the unit of a record's fields that are timestamps."""
+    """Return the aliases and the units per second of each timestamp field of a record, by its name."""
     units = {}
     for f in record["fields"] if isinstance(record, Mapping) else ():
         for node in f["type"] if isinstance(f["type"], list) else (f["type"],):
@@ -231,7 +237,7 @@ def same_name(writer: AvroType, reader: AvroType) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ColumnSpec:
-    """The column of one field: its kind, its slot among the columns of that kind, and its encoding.
+    """The column of one field: its kind, its ``slot`` (its number among the columns of that kind), and its encoding.
 
     ``item`` is the type of the value without null (for lists, the type of the items); ``null_index`` is the index of null in the
     field's union, −1 if the field can't be null. ``native`` is false if the field is encoded differently from ``item``
@@ -281,7 +287,7 @@ def _field_column(where: str, field: AvroField) -> tuple[Kind, AvroType, int, bo
     item = field.shape.without_null()
     if field.has_sql_type and (
         item.kind in NESTED or item.annotation == "decimal"
-    ):  # see `fluvial.base.formats.avro.sql_values`
+    ):  # a SQL table keeps these values as their encoded bytes
         return "span", item, _find_null_index(field.shape), True
     return _column(where, field.shape)
 
@@ -491,7 +497,7 @@ class StaticSchemas:
         self._schemas: dict[Any, Any] = dict(schemas)
 
     def by_id(self, schema_id: int | UUID) -> Any:
-        """Return the schema of an id; see `SchemaSource.by_id`."""
+        """Return the schema of an id, or raise `UnknownSchemaError`."""
         try:
             return self._schemas[schema_id]
         except KeyError:

@@ -1,4 +1,8 @@
-"""The columns of SQL tables as Arrow arrays."""
+"""Converts the decoded columns of SQL tables to Arrow arrays of their SQL types, for DuckDB and for Parquet files.
+
+The decoder returns values as Avro stores them, in the carrier (the Avro type) of their SQL type: dates and times as integers, and
+decimals and nested values as spans of bytes. A table's event time is split into milliseconds and the field `MICROS`.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -72,7 +76,7 @@ def typed_array(column: Column, sql_type: SqlType) -> pa.Array:
 
 
 def table_arrays(table: TableRules, columns: Mapping[str, Column]) -> dict[str, pa.Array]:
-    """Return the decoded columns of a table; of a changing one, also `TOMBSTONE`."""
+    """Return the decoded columns of a table in Arrow. With a primary key, that includes `TOMBSTONE`, which marks deletions."""
     types = {**table.types, TOMBSTONE: parse_sql_type("BOOLEAN")} if table.primary_key else table.types
     return {
         name: sql_array(join_time(columns, name) if name == table.time else columns[name], sql_type)
@@ -81,7 +85,7 @@ def table_arrays(table: TableRules, columns: Mapping[str, Column]) -> dict[str, 
 
 
 def join_time(columns: Mapping[str, Column], name: str) -> Longs:
-    """Return the time of a table's events in microseconds."""
+    """Return the time of a table's events in microseconds, from the milliseconds in column ``name`` and the rest in `MICROS`."""
     return Longs(values_of(columns, name) * 1_000 + values_of(columns, MICROS), ~is_null(columns[name]))
 
 

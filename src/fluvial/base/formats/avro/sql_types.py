@@ -1,4 +1,7 @@
-"""The SQL types of tables' columns, and the Avro types that store them. Importing this loads neither DuckDB nor Arrow."""
+"""The SQL types of tables' columns, and the Avro types that store them. Importing this loads neither DuckDB nor Arrow.
+
+The module also names what a table's Avro schema has besides its columns: extra attributes, and hidden fields.
+"""
 
 import re
 from collections.abc import Iterator
@@ -14,17 +17,18 @@ SQL_TYPE = "sqlType"
 SQL_DEFAULT = "sqlDefault"
 # The attribute of a table's Avro schema that has its keys and constraints.
 SQL_TABLE = "sqlTable"
-# An attribute that only the schemas of tables with unknown_fields = 'ignore' have, so that all others keep their ids.
+# Attributes for three options of a table. A schema only has one if the option is set, so that all other schemas keep their ids.
+# This one is for unknown_fields = 'ignore'.
 IGNORES_UNKNOWN_FIELDS = "ignoresUnknownFields"
-# The same for missing_time = 'received'.
+# For missing_time = 'received'.
 TAKES_TIME_OF_RECEIPT = "takesTimeOfReceipt"
-# The same for on_conflict = 'ignore'.
+# For on_conflict = 'ignore'.
 IGNORES_CONFLICTS = "ignoresConflicts"
-# The time of an event is stored in milliseconds, so this further field has the rest.
+# The time of an event is stored in milliseconds, so this hidden field has the remaining microseconds.
 MICROS = "__micros"
-# A further field of a changing table. It deletes a primary key, like a Kafka tombstone, but can have a version.
+# A hidden field of a table with a primary key. It deletes a primary key, like a Kafka tombstone, but can have a version.
 TOMBSTONE = "__deleted"
-# Further fields of a table with Debezium's change data: a text that sorts like the database's log, the time in that log,
+# Hidden fields of a table with Debezium's change data: a text that sorts like the database's log, the time in that log,
 # whether a snapshot has read the row, and whether the record concerns all rows of its source table.
 SOURCE_POSITION = "__source_position"
 SOURCE_MS = "__source_ms"
@@ -41,7 +45,7 @@ DAY_US = 86_400_000_000
 _FIRST_DAY = -719_162
 _LAST_DAY = 2_932_896
 _MAX_PRECISION = 38
-# The decoder follows so many nested types, of which so many may be lists and maps.
+# The decoder's limits on the depth of nested types, and on how many of these levels may be lists and maps.
 MAX_NESTING = 31
 MAX_COLLECTION_NESTING = 16
 _AVRO_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")

@@ -1,7 +1,9 @@
-"""The values of SQL types in the columns of the codecs.
+"""Converts and checks the values of SQL types, in the columns that the Avro encoder and decoder use.
 
-Values are stored as Avro has them without logical types: a date is an integer, a decimal is its two's complement. The column of
-a list, struct or map has spans with the Avro encoding of each value, so the rest of fluvial passes it on like any bytes.
+A stored value is what Avro has without logical types: a date is an integer, a decimal is its two's complement. The carrier of a
+SQL type is the Avro type that stores it. A misfit is a value that the carrier allows but the SQL type does not, such as 300 in a
+TINYINT. The column of a list, struct or map has the Avro encoding of each value, so the rest of fluvial passes it on like any
+bytes.
 """
 
 import io
@@ -37,7 +39,7 @@ MAX_FLOAT = float(np.finfo(np.float32).max)
 
 
 def unit_ns(logical_type: str) -> int | None:
-    """Return the unit of a logical type; None unless it is a date or a time."""
+    """Return the unit of a logical type in nanoseconds; None unless it is a date or a time."""
     return _UNITS_NS.get(logical_type.rpartition("-")[2])
 
 
@@ -47,7 +49,7 @@ def encode_integer(number: int) -> bytes:
 
 
 def decode_integer(stored: bytes) -> int:
-    """Reverse `encode_integer`."""
+    """Return the digits of a stored decimal as an integer, without the point."""
     return int.from_bytes(stored, "big", signed=True)
 
 
@@ -64,7 +66,7 @@ def column_of(values: Sequence[Any], sql_type: SqlType) -> Column:
 
 
 def stored_values(column: Column, sql_type: SqlType) -> list[Any]:
-    """Reverse `column_of`. Rows that the decoder has left empty have no nested value."""
+    """Return a column as a list of stored values. A list, struct or map is None in rows that the decoder has left empty."""
     if isinstance(column, Longs | Doubles):
         numbers = column.values.astype(np.bool_) if sql_type.carrier == "boolean" else column.values
         return [
@@ -85,7 +87,7 @@ def stored_values(column: Column, sql_type: SqlType) -> list[Any]:
 
 
 def has_span_items(sql_type: SqlType) -> bool:
-    """Return whether `split_lists` reads a type."""
+    """Return whether a type is a list of strings or bytes, which `split_lists` can read."""
     return sql_type.carrier == "array" and sql_type.item.carrier in ("string", "bytes")
 
 
@@ -162,7 +164,7 @@ def adapt_value(value: Any, writer: AvroType, sql_type: SqlType) -> Any:
     """Return a stored value of a writer's type as one of a SQL type.
 
     Raises:
-        ValueError: it has no equal there.
+        ValueError: the SQL type cannot represent the value.
     """
     if value is None:
         return None
@@ -202,7 +204,7 @@ def _narrow_float(value: float, sql_type: SqlType) -> float:
 
 def _rescale(stored: bytes, further_digits: int) -> bytes:
     number = decode_integer(stored)
-    # A schema can declare any scale. A power of ten beyond the number divides it just as little.
+    # A schema can declare any scale. The power is capped, because none above the number divides it anyway.
     divisor = 10 ** min(max(-further_digits, 0), 3 * len(stored))
     if number % divisor:
         raise ValueError("digits would be lost")

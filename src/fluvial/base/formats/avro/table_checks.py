@@ -37,14 +37,14 @@ def find_violations(
     for check, failures in zip(table.checks, evaluate_checks(table.checks, pa.table(arrays), types), strict=True):
         is_violated = np.zeros_like(is_valid)
         is_violated[rows] = failures
-        # The database has checked the value that it leaves out of a change.
+        # Change data may leave out an unchanged value, which the source database has already checked.
         for name in check.columns:
             is_violated &= ~table.find_unchanged(columns, name, is_violated)
         yield check, is_violated
 
 
 def evaluate_checks(checks: Sequence[TableCheck], rows: pa.Table, types: Mapping[str, str]) -> list[Mask]:
-    """Return for each check in which rows it is false, or fails as a cast can. Null passes, as in SQL."""
+    """Return for each check the rows in which it is false or raises an error, as a cast can. Null passes, as in SQL."""
     names = list(dict.fromkeys(name for check in checks for name in check.columns))
     rows = rows.select(names)
     if not hasattr(_threads, "open_query"):
@@ -54,7 +54,10 @@ def evaluate_checks(checks: Sequence[TableCheck], rows: pa.Table, types: Mapping
 
 
 class _CheckQuery:
-    """A query for one thread, which is also its own input. Building it for each batch would take longer than running it."""
+    """A reusable DuckDB query for one thread. Building it for each batch would take longer than running it.
+
+    The object is also the query's input: it exports the current rows as an Arrow stream.
+    """
 
     def __init__(self, cursor: Any, checks: Sequence[TableCheck], schema: pa.Schema, types: Sequence[str]) -> None:
         self._rows = self._no_rows = schema.empty_table()

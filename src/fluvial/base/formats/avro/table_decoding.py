@@ -1,4 +1,9 @@
-"""Completes the decoded records of a SQL table: values of other writers' types, tombstones, and the table's rules."""
+"""Completes the decoding of a SQL table's records, after the compiled decoder (the kernel) has turned them into columns.
+
+It converts the values of writers that use other units, scales or nested types. It turns tombstones (records with a key and no
+value) into deletions. And it rejects the rows that break the table's rules: a missing value, a failed ``CHECK``, or a misfit,
+which is a value outside its SQL type. A rejected row gets an error, and becomes a dead letter.
+"""
 
 import io
 from collections.abc import Mapping
@@ -28,7 +33,7 @@ from fluvial.base.formats.record_batches import TICK_HEADER, null_value_longs
 
 
 class TableBatch:
-    """The columns that the kernel has decoded from some records. They are changed in place."""
+    """The decoded columns of some records, which are changed in place. Call `adapt_writer` for each schema, then `finish`."""
 
     def __init__(self, rules: TableRules, records: RecordColumns, events: EventColumns) -> None:
         self._rules = rules
@@ -38,7 +43,7 @@ class TableBatch:
         self._errors = list(events.errors)
 
     def adapt_writer(self, writer: AvroType, is_written: Mask) -> None:
-        """Convert the rows of one writer schema, where it has other units, scales or nested types."""
+        """Convert the rows of one writer schema, which ``is_written`` selects, if it has other units, scales or nested types."""
         shapes: dict[str, AvroType] = {}
         for field in writer.without_null().fields:
             shapes.setdefault(self._rules.new_names.get(field.name, field.name), field.shape.without_null())
@@ -59,12 +64,12 @@ class TableBatch:
                 self._convert_values(name, shape, sql_type, is_written)
 
     def finish(self) -> EventColumns:
-        """Return the events, with the further column `RECORD_TIME`. An event that breaks a rule has an error."""
+        """Return the events, with Kafka's timestamps as `RECORD_TIME`. An event that breaks a rule has an error."""
         if self._rules.arrival_time:
             self._columns[self._rules.arrival_time] = longs(1_000 * self._records.timestamp, self._is_ok)
         if self._rules.primary_key and not self._is_ok.all():
             self._read_tombstones()
-        if np.count_nonzero(self._is_ok):  # an unchanged table gets only marks
+        if np.count_nonzero(self._is_ok):  # an idle table gets only marks, which have no values
             self._reject_invalid_values()
         if self._rules.time_digits:
             self._columns = self._rules.split_time(self._columns)
@@ -98,7 +103,7 @@ class TableBatch:
         values = values_of(self._columns, name)
         if written_ns > own_ns:
             factor = written_ns // own_ns
-            # What is clipped is still out of range, but cannot overflow into it.
+            # A clipped value is still out of range, whereas an overflow could wrap it into the valid range.
             values[is_written] = np.clip(values[is_written], -(2**62) // factor, 2**62 // factor) * factor
             return
         values[is_written], rest = np.divmod(values[is_written], own_ns // written_ns)

@@ -1,4 +1,9 @@
-"""What the records of a SQL table must satisfy beyond their Avro types. Producers and readers find it in the schema."""
+"""What the records of a SQL table must satisfy beyond their Avro types. Producers and readers find it in the schema.
+
+`TableRules` checks decoded columns against these rules, and builds and parses the record keys of a table. A changing table is one
+with a primary key. Its records may be change data from a database (the source), with hidden fields that mark a deletion
+(`TOMBSTONE`), a truncation, a row of a snapshot, or the columns whose values are left out (`UNCHANGED`).
+"""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,15 +33,21 @@ from fluvial.base.formats.columnar.records import I64, Column, Longs, Mask, Span
 
 @dataclass(frozen=True, slots=True)
 class TableRules:
-    """The rules of one table. For the other attributes, see `fluvial.stream_apps.declare.sql.definitions.SqlTable`.
+    """The rules of one table.
 
     Attributes:
         types: the SQL type of each column.
         record_key: the columns from which producers make the record key.
-        time: the column that is stored as milliseconds and `MICROS`.
+        time: the column with the event time. It is stored split, as milliseconds and the hidden field `MICROS`.
+        not_null: the columns that need a value.
+        primary_key: empty unless it is a changing table.
+        version: the columns that decide which record of a primary key is the newest.
+        deleted: a column that is true in the records that delete their row.
+        checks: the ``CHECK`` constraints.
         time_digits: the digits after the second to which times are rounded, by column.
         defaults: the values for absent fields, by column, as JSON has them.
         new_names: the names of renamed columns, by their old names.
+        arrival_time: a column that gets Kafka's timestamp of each record.
     """
 
     types: Mapping[str, SqlType]
@@ -65,7 +76,10 @@ class TableRules:
         return cls(types, checks=checks, defaults=defaults, new_names=new_names, **rules)
 
     def split_time(self, columns: Mapping[str, Column]) -> dict[str, Column]:
-        """Return columns as the fields of the schema, with rounded times. Unless it is split, the time is in microseconds."""
+        """Return columns as the schema stores them: with rounded times, and the event time split into ms and `MICROS`.
+
+        If the given columns lack `MICROS`, their event time must be in microseconds.
+        """
         fields = dict(columns)
         is_split = MICROS in fields
         for name in self.time_digits.keys() & fields.keys():
@@ -92,7 +106,7 @@ class TableRules:
         return Longs(values_of(columns, name) // 1_000, ~is_null(columns[name]) & ~self.find_deletions(columns))
 
     def find_unchanged(self, columns: Mapping[str, Column], name: str, is_chosen: Mask) -> Mask:
-        """Return in which of some changes a database has left out the value of a column."""
+        """Return which of the chosen rows lack the value of a column because the database has left it out as unchanged."""
         is_unchanged = np.zeros_like(is_chosen)
         if UNCHANGED in self.types:
             is_unchanged[is_chosen] = _is_listed(name, columns[UNCHANGED], is_chosen)
@@ -152,7 +166,7 @@ class TableRules:
         """Return the stored values of ``record_key``.
 
         Raises:
-            ValueError: `record_keys` returns no such key.
+            ValueError: the key does not have the form that `record_keys` gives it.
         """
         types = [self.types[name] for name in self.record_key]
         try:

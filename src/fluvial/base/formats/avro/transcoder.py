@@ -1,7 +1,10 @@
 """Decodes types that the compiled decoder does not support with fastavro, and re-encodes them as plain columns.
 
-To guard fastavro, recursive and too deep schemas are rejected (`fluvial.base.formats.avro.schema`), and a compiled program first
-checks the structure of every datum, so that lengths and counts match the available bytes.
+These types are decimals, unions of numbers and nullable arrays. `Decoder` then reads the re-encoded data as usual. A datum is one
+encoded record, and its frame is the 0 byte and the schema id before it.
+
+To guard fastavro, recursive and too deep schemas are rejected, and a compiled program first checks the structure of every datum,
+so that lengths and counts match the available bytes.
 """
 
 import io
@@ -104,7 +107,7 @@ class Transcoder:
 
 
 class StructureCheck:
-    """Finds the data of one writer schema that fastavro must not get.
+    """Finds malformed data of one writer schema, which must not reach fastavro.
 
     Raises:
         SchemaError: the schema is invalid, recursive or too large.

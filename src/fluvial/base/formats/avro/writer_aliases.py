@@ -1,4 +1,8 @@
-"""A producer that renames a field lists the old name as an alias. Avro's own rules only use the aliases of readers."""
+"""Adjusts the field names of a writer's schema, so that the decoder matches renamed fields correctly.
+
+A producer that renames a field lists the old name as an alias. Avro's own rules only use the aliases of readers, so
+`apply_writer_aliases` renames such a field back. `hide_dropped_fields` handles a column that has taken the name of a dropped one.
+"""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -15,7 +19,7 @@ def list_field_names(schema: Mapping[str, Any]) -> frozenset[str]:
 
 
 def apply_writer_aliases(schema: Any, read_names: Collection[str]) -> Any:
-    """Return a writer's schema in which a field that nobody reads is renamed to an alias that somebody reads.
+    """Return a writer's schema in which each field that is not in ``read_names`` is renamed to an alias that is.
 
     That includes the schemas of a table: after the undo of a rename, producers still write the later name.
     """
@@ -30,9 +34,10 @@ def apply_writer_aliases(schema: Any, read_names: Collection[str]) -> Any:
 
 
 def hide_dropped_fields(writer: Any, reader: Mapping[str, Any]) -> Any:
-    """Return an older schema of a table without the names of the dropped columns that renamed ones have taken.
+    """Return an older schema of a table, in which dropped columns are hidden if renamed columns have taken their names.
 
-    If it has several names of one column, it is older than that rename. So the column is the field with the oldest name.
+    If the writer's schema has several names of one present column, it is older than that rename. The column is then the field
+    with the oldest name. The other fields get a prefix, so that the reader skips them.
     """
     if not isinstance(writer, dict) or SQL_TABLE not in writer:
         return writer

@@ -1,4 +1,8 @@
-"""Convert columns from and to Arrow arrays. Workers do without this module, because Arrow adds to their memory."""
+"""Converts the columns of the codecs (`columnar.records`) from and to Arrow arrays.
+
+`Spans` are byte strings, given by their starts and lengths in one buffer; the length −1 is null. These functions have a module of
+their own because importing Arrow adds to the memory of a process.
+"""
 
 import numpy as np
 import pyarrow as pa

@@ -1,4 +1,7 @@
-"""Convert columns from Python values."""
+"""Builds the columns of `columnar.records` from Python and NumPy values, and concatenates and selects them.
+
+`Spans` are byte strings in one buffer, where the length −1 is null. `Longs` and `Doubles` are numbers with a mask of valid rows.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -3,6 +3,8 @@
 Arrow's own functions cost microseconds for each column, which is far more than the work for a few hundred rows. Serializing a
 batch is cheap, and puts all columns into one array that a compiled loop can read. A schema is flat if it has only numbers,
 times, booleans, and large strings or binaries. Callers use Arrow for other schemas, and for large batches.
+
+A stream is Arrow's IPC format: a header message with the schema, then a message for each batch, then an end marker.
 """
 
 from collections.abc import Sequence
@@ -65,7 +67,13 @@ class FlatSchema:
 
 @dataclass(slots=True)
 class FlatRows:
-    """The rows of some batches, numbered consecutively. `ipc_kernels` describes the arrays."""
+    """The rows of some serialized batches, numbered consecutively.
+
+    Attributes:
+        content: the messages of the batches, one after the other.
+        bounds: the number of the first row of each batch, followed by the number of all rows.
+        starts: int64[columns, batches, 3]; where the buffers of each column begin in ``content``.
+    """
 
     schema: FlatSchema
     content: U8
@@ -104,7 +112,7 @@ class FlatRows:
 
 
 def find_flat_schema(schema: pa.Schema) -> FlatSchema | None:
-    """Return None unless a schema is flat."""
+    """Return the cached `FlatSchema` of an Arrow schema; None unless it is flat."""
     # Comparing schemas is much faster than serializing them, and that is faster than hashing them.
     recent = _list_recent_schemas(tuple(schema.names))
     for candidate in recent:
@@ -117,6 +125,7 @@ def find_flat_schema(schema: pa.Schema) -> FlatSchema | None:
 
 @lru_cache(_CACHED_SCHEMAS)
 def _list_recent_schemas(_names: tuple[str, ...]) -> list[FlatSchema]:
+    """Return the list of recent schemas with these column names. It is cached, and the caller changes it in place."""
     return []
 
 

@@ -21,9 +21,9 @@ EVERY_PARTITION = range(2**31)
 # 0001-01-01T00:00Z: earlier times cannot be formatted.
 EARLIEST_MS = -62_135_596_800_000
 
-# A call in Python takes less time than a further copy of such a string.
+# For strings above this length, one Python call for each takes less time than copying all of them once more.
 LONG_STRING_BYTES = 16 << 10
-# A loop over so many strings takes less time than finding out how they are arranged.
+# A loop over this many strings takes less time than finding out how they are arranged.
 FEW_STRINGS = 64
 
 
@@ -226,7 +226,7 @@ def take_records(records: RecordColumns, rows: I64) -> RecordColumns:
 
 
 def take_columns(columns: Mapping[str, Column], rows: I64) -> dict[str, Column]:
-    """Return the given rows of all columns; see `take`."""
+    """Return the given rows of all columns, in that order."""
     return {name: take(column, rows) for name, column in columns.items()}
 
 

@@ -1,4 +1,8 @@
-"""Lists the buckets that a lookup reads, like `read.partitions`."""
+"""Lists the time buckets that a lookup reads, in plain Python, which is faster than NumPy for a few of them.
+
+A lookup is the fast path for the rows of a few keys. A bucket is the day, month or year in the partition key of a view's
+Cassandra table, and is named by its first day. Ranges are half-open, in epoch ms.
+"""
 
 from collections.abc import Iterator, Sequence
 from datetime import date
@@ -17,7 +21,7 @@ def find_bucket(bucket: Bucket, time_ms: int) -> date:
 
 
 def list_buckets(bucket: Bucket, ranges: Sequence[tuple[int, int]], times: DirectedSlice) -> Iterator[date]:
-    """Yield the buckets of those times of a slice that are in one of some ascending ranges, in its direction."""
+    """Yield the buckets that overlap both ``times`` and one of some ascending ``ranges``, in the direction of ``times``."""
     previous = None
     for low, high in ranges if times.is_ascending else reversed(ranges):
         begin = max(low, times.begin)
@@ -32,7 +36,7 @@ def list_buckets(bucket: Bucket, ranges: Sequence[tuple[int, int]], times: Direc
 
 
 def have_same_buckets(bucket: Bucket, ranges: Sequence[tuple[int, int]], others: Sequence[tuple[int, int]]) -> bool:
-    """Return whether two lists of ranges differ only within their first and last buckets."""
+    """Return whether the ranges of two lists begin and end in the same buckets, pair by pair."""
     return len(ranges) == len(others) and all(
         time_ms == other_ms or _to_number(bucket, time_ms) == _to_number(bucket, other_ms)
         for (begin, end), (other_begin, other_end) in zip(ranges, others, strict=True)

@@ -1,4 +1,9 @@
-"""Converts the cells of a few rows from Cassandra's encoding to the values of `key_lookups.rows`."""
+"""Converts the cells of a few rows from Cassandra's encoding to plain Python values, without Arrow or DuckDB.
+
+Lookups use it, the fast path for the rows of a few keys. A cell is the bytes of one column in one row. Timestamps become
+microseconds and dates days since the epoch, and decimals become integers in the unit of their last digit. Where a cell only
+approximates its value, the row's column `EXACT` has the value in a JSON object.
+"""
 
 import json
 import struct
@@ -37,7 +42,7 @@ _read_length = struct.Struct(">i").unpack_from
 
 
 class UnusualValueError(Exception):
-    """Only DuckDB can restore a value, or the table is not the expected one."""
+    """A lookup cannot answer, so the general reader must: only DuckDB can restore a value, or the table has changed."""
 
 
 def split_cells(page: RawPage) -> list[Cell]:
@@ -149,10 +154,12 @@ def _decode_lists(decode_items: Decoder, cells: Sequence[bytes]) -> list[list[An
 def restore_exact_values(
     layout: ViewLayout, time: str, columns: Mapping[str, list[Any]], exact_cells: Sequence[Cell]
 ) -> None:
-    """Replace approximations by the values in the rows' `EXACT`, if these are microseconds, or nulls other than ``time``.
+    """Replace the approximate values in ``columns`` by those in each row's `EXACT` cell.
+
+    It restores the microseconds of timestamps, and nulls in columns other than the key and ``time``.
 
     Raises:
-        UnusualValueError: there is another. A key or a position is then not what its cells suggest.
+        UnusualValueError: a row has any other exact value. Its key or its position may then not be what its cells suggest.
     """
     if exact_cells.count(_ALL_EXACT) == len(exact_cells):
         return

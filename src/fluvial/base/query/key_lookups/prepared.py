@@ -1,4 +1,16 @@
-"""A lookup for one shape of query: its columns and its order. Its keys, range and limit may vary."""
+"""Executes lookups: queries for the few rows of some keys of a view, answered in plain Python instead of Arrow and DuckDB.
+
+A `PreparedLookup` serves one shape of query: its columns and its order. The keys, range and limit may vary. Whenever it cannot
+answer exactly and cheaply, it raises `UnusualValueError`, and the general reader takes over. The terms:
+
+- A cell is the bytes of one column in one row. The column `EXACT` has the values that cells only approximate.
+- A bucket is the day, month or year in the partition key. The catalogue of series has the first and last hour of each key, and
+  the index of buckets says which buckets can have rows.
+- A group is a run of rows that Cassandra returns together, such as those of one time. Groups arrive in the wanted order, but the
+  rows within one must be sorted here.
+- A position says where the next page continues. Clients get it as a cursor.
+- ``level`` is a consistency level; None means that of the session.
+"""
 
 import math
 import operator
@@ -38,7 +50,7 @@ from fluvial.base.results.layout import EXACT, PARTITION, ROW_ID
 # All other requests wait while the event loop decodes rows. So larger results are left to threads.
 MAX_ROWS = 500
 MAX_BYTES = 256 << 10
-# For the buckets of one key.
+# The most requests for the buckets of one key.
 MAX_REQUESTS = 4
 # The cells of a position must fit into a cursor.
 MAX_POSITION_BYTES = 2_000
@@ -61,7 +73,10 @@ FindBuckets = Callable[[tuple[Any, ...], date, date, int | None], Awaitable[list
 
 @dataclass(frozen=True, slots=True)
 class _KeyRows:
-    """The rows of one key. ``order`` has the numbers of the rows with which its part of the result begins."""
+    """The fetched rows of one key: their cells row after row, and their decoded values by column.
+
+    ``order`` has the numbers of the rows that may be returned, in the order of the result.
+    """
 
     cells: list[Cell]
     values: dict[str, list[Any]]
@@ -119,7 +134,7 @@ class PreparedLookup:
         return decoder
 
     def _list_group_columns(self) -> tuple[str, ...] | None:
-        """Return the cells in whose order Cassandra returns the rows; None if the first ones can be anywhere."""
+        """Return the columns that the rows of a group share; None if all rows must be read to find the first ones."""
         sort = self._sort
         if self._scans_table:
             return None
@@ -175,7 +190,7 @@ class PreparedLookup:
         return LookupRows(columns, tuple(runs))
 
     async def _read_key(self, query: Query, level: int | None, key: tuple[Any, ...]) -> _KeyRows:
-        """Return all rows of a key, or more of its first ones than the limit."""
+        """Return all rows of a key, or enough of its first rows to exceed the query's limit."""
         most_rows = MAX_ROWS // len(query.keys)
         stops_early = self._group_columns is not None and 0 < query.limit <= most_rows
         needed_rows = query.limit + (_SPARE_ROWS if self._sort else 1) if stops_early else most_rows + 1
@@ -295,7 +310,7 @@ class PreparedLookup:
         return split_cells(page)
 
     def _check_types(self, page: RawPage) -> None:
-        """The table may have been replaced, of which the driver learns only a moment later."""
+        """Check the column types of a response. The table may have been replaced, which the driver only learns a moment later."""
         actual = [_simplify_type(kind.cql_parameterized_type()) for _, kind in page.columns]
         if actual != [_simplify_type(self._layout.cql_types[name]) for name in self._fetched]:
             raise UnusualValueError
@@ -326,7 +341,7 @@ class PreparedLookup:
         ]
 
     def _sort_rows(self, cells: list[Cell], values: dict[str, list[Any]], rows: Sequence[int]) -> Sequence[int]:
-        """Sort as `read.sorting` does: by the values, and then by the identities of the rows."""
+        """Sort as the general reader does: by the values, and then by the logical partition and id of each row."""
         assert self._sort
         if len(rows) <= 1:
             return rows
@@ -347,7 +362,7 @@ class PreparedLookup:
         return list(zip(partitions, ids, strict=True))
 
     def _locate(self, rows: _KeyRows, row: int) -> tuple[Any, ...]:
-        """Return the position after a row, as `read.queries` takes it."""
+        """Return the position after a row, in the form from which the general reader continues."""
         if self._scans_table and not self._sort:  # it would need the row's token
             raise UnusualValueError
         width = len(self._fetched)
@@ -362,12 +377,12 @@ class PreparedLookup:
 
 
 def _simplify_type(cql_type: str) -> str:
-    """Results call a text a varchar, and don't say whether a list is frozen."""
+    """Return a CQL type in a comparable form. Results call a text a varchar, and don't say whether a list is frozen."""
     return cql_type.replace("varchar", "text").removeprefix("frozen<").rstrip(">")
 
 
 def _has_plain_order(value: Any) -> bool:
-    """Sort keys have only the beginning of long values, and an order for NaN."""
+    """Return whether Python sorts a value like the general reader, which cuts long texts and has an order for NaN."""
     if isinstance(value, float):
         return not math.isnan(value)
     return not isinstance(value, str) or len(value) < MAX_POSITION_BYTES // 10

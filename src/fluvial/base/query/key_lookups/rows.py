@@ -1,4 +1,4 @@
-"""The result of a lookup: columns as lists of Python's simplest values.
+"""The result of a lookup, the fast path for the rows of a few keys: columns as lists of Python's simplest values.
 
 Timestamps are microseconds and dates are days since the epoch. Decimals are integers in the unit of their last digit.
 """
@@ -34,11 +34,11 @@ class PlainColumn(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LookupRows:
-    """Some rows.
+    """The rows that a lookup has found, key after key.
 
     Attributes:
         columns: at least one.
-        runs: for each key with rows here, its number and the end of its rows.
+        runs: for each key with rows here, its index in the query and the index after its last row.
         following: where the query continues; None if it has no further rows.
         zone: the time zone of the statement that has selected them.
     """
@@ -56,5 +56,5 @@ class LookupRows:
         return pa.record_batch([column.to_arrow() for column in self.columns], [column.name for column in self.columns])
 
     def to_pages(self) -> list[Page]:
-        """Return the rows as other queries do. Only ``following`` is a position to continue from."""
+        """Return the rows as pages, as other queries do. To continue, use ``following`` and not the position of a page."""
         return [Page(self.to_batch(), Position(self.runs[-1][0], ()), self.runs)] if self.runs else []

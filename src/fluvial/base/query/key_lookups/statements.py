@@ -1,6 +1,7 @@
 """Executes the prepared SELECTs of lookups, in an event loop or in a thread that waits for them.
 
-Lookups are coroutines. With `BlockingSession` they are never suspended, so `run_blocking` needs no event loop for them.
+A lookup is the fast path for the rows of a few keys. It is written as a coroutine, so that the API and blocking callers share its
+code. With `BlockingSession` it is never suspended, so `run_blocking` needs no event loop for it.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from fluvial.base.query.key_lookups.decoding import UnusualValueError
 class BlockingSession:
     """A session of the driver whose methods block."""
 
-    # One key is read after another.
+    # The most keys of a lookup. It is low because one key is read after another.
     max_keys = 8
 
     def __init__(self, session: Any) -> None:
@@ -81,7 +82,7 @@ class Select:
         self._prepared: Any = None
 
     async def execute(self, values: Sequence[Any], level: int | None) -> RawPage:
-        """Return its rows.
+        """Return its rows, read at a consistency ``level``; None means that of the session.
 
         Raises:
             UnusualValueError: the table has another key by now.

@@ -1,4 +1,12 @@
-"""The lookups of a keyspace. They are prepared at their first use, and again when their view has been edited."""
+"""The entry to lookups: the fast path for the few rows of some keys of a view, without Arrow or DuckDB.
+
+`KeyLookups` has a `ViewLookup` for each view of a keyspace, which has a `PreparedLookup` for each shape of query (its columns and
+order). They are prepared at their first use, and again when their view has been edited. If a query is no lookup, the result is
+None, and the caller uses the general reader.
+
+For a table with time buckets, this module also reads the catalogue of series, which has the first and last hour of each key, and
+the index that says which buckets can have rows. A view is blocked while `fluvial apply` replaces its rows, or once it is removed.
+"""
 
 from collections.abc import Mapping, Sequence
 from datetime import date
@@ -20,10 +28,10 @@ from fluvial.base.query.views import bucket_index
 from fluvial.base.query.views.read_blocks import is_known_readable, require_readable
 from fluvial.base.results.plain_keys import find_plain_cells
 
-# Of one view. Clients can name any columns in any order.
+# The most prepared shapes of one view. Clients can name any columns in any order.
 MAX_SHAPES = 200
 _CACHED_SESSIONS = 8
-# Of the index of buckets.
+# The most entries that a lookup reads from the index of buckets.
 _MAX_ENTRIES = 400
 
 
@@ -65,7 +73,7 @@ class ViewLookup:
         try:
             prepared = self._prepared.get(shape) or self._prepare(shape, query)
             rows = await prepared.read(query, ConsistencyLevel.name_to_value[consistency] if consistency else None)
-        except UnusualValueError, ReadFailure, ReadTimeout, InvalidRequest:  # other queries can pass tombstones
+        except UnusualValueError, ReadFailure, ReadTimeout, InvalidRequest:  # the general reader copes with tombstones
             return None
         except DRIVER_ERRORS as error:
             raise no_answer(self.table.name, error) from None
@@ -95,7 +103,7 @@ class ViewLookup:
     async def _find_buckets(
         self, key: tuple[Any, ...], first: date, last: date, level: int | None
     ) -> list[date] | None:
-        """Return what `BucketIndex.find_buckets` does, or None if that is more than a lookup would read."""
+        """Return the buckets from ``first`` to ``last`` that can have rows of a key; None if they are unknown or too many."""
         name = self.table.name
         if self._index is None or not (await self._index.execute((*bucket_index.bind_marker(name), 1), level)).rows:
             return None

@@ -1,6 +1,7 @@
 """The index of buckets: which time buckets of a view have rows, so that readers can skip the empty ones.
 
-The catalogue of series has only the first and the last hour of a key. One reading from an unset clock puts decades between them.
+A bucket is a day, month or year in the partition key of a view's table. The catalogue of series, the table that lists the keys,
+has only the first and the last hour of a key. One reading from an unset clock puts decades of empty buckets between them.
 
 An entry for each key and bucket would double the writes of a view with many rare keys. So keys are hashed into `GROUPS`, and an
 entry says that some key of a group has had rows in a bucket. Like a Bloom filter, the index can name too many buckets, but never
@@ -22,7 +23,7 @@ from fluvial.base.query.plan import key_text
 from fluvial.base.query.tables import CATALOGUE, SHARDS, catalogues_of
 
 GROUPS = 4_096
-# Reading so many buckets, even if they are empty, costs about as much as asking the index.
+# Reading this many buckets, even if they are empty, costs about as much as asking the index.
 FEW_BUCKETS = 32
 _MARKER = "#complete"
 

@@ -1,7 +1,8 @@
 """What readers must know about a view besides its layout: its time, its order, the step of its time buckets and its zone.
 
-Readers may have no declarations, so the comment of the table has these hints. They do not influence how rows are stored, and
-`fluvial init` updates them without a rebuild. Importing this loads neither DuckDB nor Arrow.
+The layout says how a view's rows are stored in Cassandra. Readers may have no declarations, so the comment of the table has these
+hints. They do not influence how rows are stored, and `fluvial init` updates them without a rebuild. Importing this loads neither
+DuckDB nor Arrow.
 """
 
 import json
@@ -90,7 +91,7 @@ class ReadingHints:
 
     @property
     def comment(self) -> str:
-        """The text for `from_comment`."""
+        """The hints as a part of a table's comment, which `from_comment` reads."""
         fields = asdict(self)
         if self.zone is None:  # so the tables of earlier releases need no new comment
             del fields["zone"]

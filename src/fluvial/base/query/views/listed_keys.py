@@ -1,4 +1,9 @@
-"""Turns listed series into the keys that queries name. Lists have the cells of keys, which several keys can share."""
+"""Turns the listed series of a view into the keys that users can give in a query.
+
+A list of series has the cells of keys: their values as Cassandra stores them. Some cells are approximations, so several keys can
+share them, such as null and the text ``(null)``. For these, the module reads some rows, whose column `EXACT` has the true values,
+and returns the name of each key that it finds: the unique form in which users give it.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -18,12 +23,12 @@ from fluvial.base.query.views.read_blocks import require_readable
 from fluvial.base.results.key_names import may_be_ambiguous, name_key
 from fluvial.base.results.layout import EXACT
 
-# A list must be quick, and the rows of null can be most of a view.
+# A list must be quick, and the rows with a null key can be most of a view. So about this many rows of a series are read.
 SAMPLED_ROWS = 5_000
 
 
 def name_series(session: Any, table: QueryTable, listed: pa.Table) -> pa.Table:
-    """Return a result of `tables.series` with a row for each key, in place of one for each combination of cells. Blocking.
+    """Return a list of series with a row for each key, in place of one for each combination of cells. Blocking.
 
     Raises:
         QueryError: Cassandra does not answer, or the view is blocked.
@@ -39,7 +44,7 @@ def name_series(session: Any, table: QueryTable, listed: pa.Table) -> pa.Table:
         if may_be_ambiguous(table.layout, texts):
             with suppress(KeyTextError):  # the catalogue keeps the series from before an edit of the key's type
                 names = find_keys(session, table, table.parse_cells(texts), SAMPLED_ROWS)
-        # It also keeps a series whose rows were deleted.
+        # The catalogue also keeps a series whose rows were deleted.
         for key in [list(map(part_text, name)) for name in names] or [texts]:
             rows.append(row)
             keys.append(key)

@@ -5,6 +5,10 @@
 
 Cassandra returns the rows of a key in groups, such as all rows of one millisecond or one bucket. If the groups arrive in the
 wanted order, only each group must be sorted, and a query with a limit stops early. Otherwise all rows of a key are one group.
+
+The layout says how a view's rows are stored, and its hints name its time column and its own order. A cell is a value as Cassandra
+stores it, possibly approximated. A bucket is a day, month or year in the partition key. A scan reads all partitions, in the order
+of their tokens (hashes).
 """
 
 from dataclasses import dataclass
@@ -25,7 +29,7 @@ class Sort:
     """How the rows of each key are sorted.
 
     Attributes:
-        keys: their order.
+        keys: the columns and directions to sort by.
         group: what the rows of a group have in common, besides the key: the cell of their ``time``, their ``bucket``, their
             ``token`` in a scan of the table, or the ``cells`` of some clustering columns.
         cells: the clustering columns that a group has in common; there may be none.
@@ -76,7 +80,7 @@ def choose_sort(layout: ViewLayout, hints: ReadingHints, query: Query) -> Sort |
 
 
 def list_position_columns(layout: ViewLayout, sort: Sort, time: str) -> list[str]:
-    """Return the cells that decide where a row is in a sorted query."""
+    """Return the columns whose cells decide where a row is in a sorted query."""
     needed = {*layout.partition_key, *layout.clustering, *(key.column for key in sort.keys), time, EXACT}
     return [name for name in layout.cql_types if name in needed]
 

@@ -1,4 +1,11 @@
-"""Reads the cells of a view's rows in Cassandra's order, either for the whole table or for some keys, bucket by bucket."""
+"""Reads the cells of a view's rows in Cassandra's order, either for the whole table or for some keys, bucket by bucket.
+
+A cell is a value as Cassandra stores it. The partition key of a view has its key, and may have a bucket (a day, month or year)
+and a shard (a number that spreads the rows of a view without a key). Shards are merged into one order. The catalogue of series,
+with the first and last hour of each key, and the index of buckets tell which buckets need to be read.
+
+Pages get the further column `RANK`, which ascends in the stored order: a row's token in a scan, and otherwise its negated time.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -52,7 +59,10 @@ class DirectedSlice:
 
 
 def list_open_ranges(hours: tuple[int, int] | None) -> list[tuple[int, int]]:
-    """Return the times at which a key can have rows, ascending. ``hours`` are its first and last in the catalogue."""
+    """Return the ascending ranges of epoch ms in which a key can have rows, given its first and last hour in the catalogue.
+
+    The first and the last possible time are always included, because rows with null or infinite times are stored there.
+    """
     # The sink may store a row before it has updated the last hour.
     catalogued = [(hours[0], hours[1] + DAY_MS)] if hours else []
     return [(FIRST_MS, FIRST_MS + 1), *catalogued, (LAST_MS, LAST_MS + 1)]
@@ -189,6 +199,6 @@ def decode_row(session: Any, table: QueryTable, columns: Sequence[str], encoded:
 
 
 def _decode(table: QueryTable, page: RawPage, columns: Sequence[str]) -> pa.Table:
-    """Expressions, such as tokens and write times, are numbers."""
+    """Decode a page. Columns that the table lacks are expressions, such as tokens and write times, and are read as bigint."""
     cql_types = [(name, table.cell_types.get(name, "bigint")) for name in columns]
     return pa.table(decoded([page], cql_types), names=list(columns))

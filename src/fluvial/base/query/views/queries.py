@@ -1,8 +1,15 @@
-"""Execute queries of views, in any layout. `read.ordering` decides whether a query must sort.
+"""Executes queries of views, in any layout and order. `ordering` decides whether a query must sort.
 
-If Cassandra's order is the result, a `Position` has the `STORED_ORDER` of the last row, whose rank is its token in a scan
-of the table. Otherwise it has a value at which Cassandra can continue, and the last row's sort key in hexadecimal.
-A lookup cannot compute these two. Its position has None, and the cells of its last row after `CELLS_POSITION`.
+Rows are read as cells, the form in which Cassandra stores them, and converted to values at the end. Keys can share their cells,
+so the column `EXACT`, which has the true values, selects the rows of the wanted key. A sorting query gets its rows in groups,
+such as those of one time. The groups arrive in order, and each is sorted by a sort key: bytes that order the rows.
+
+A `Position` says where the next page continues. It has one of three forms:
+
+- If Cassandra's order is the result: the last row's rank (its negated time, or its token in a scan), logical partition and id.
+- If the query sorts: a value at which Cassandra can continue, and the last row's sort key in hexadecimal.
+- After a lookup, the fast path for a few keys, which cannot compute those two: None, and the cells of the last row after
+  `CELLS_POSITION`.
 """
 
 import math
@@ -77,7 +84,7 @@ class _ViewReader(ABC):
         if sort:
             needed.update(list_position_columns(layout, sort, query.table.time))
             is_reversed = sort.is_reversed
-        # So many rows are probably enough; 0 if all must be read.
+        # This many rows are probably enough; 0 if all must be read.
         self._wanted_rows = query.limit if sort is None or sort.has_groups else 0
         page_rows = min(PAGE_ROWS, max(self._wanted_rows or PAGE_ROWS, _LEAST_PAGE_ROWS))
         fetched = [name for name in layout.cql_types if name in needed]
@@ -129,7 +136,7 @@ class _ViewReader(ABC):
 
 
 class _StoredOrderReader(_ViewReader):
-    """For tables that are sorted by nothing but their time, which descends."""
+    """Returns the rows in Cassandra's order or its reverse, for queries that need no sorting."""
 
     def _read_ordered(self) -> Iterator[pa.Table]:
         if scans_table(self._layout, self._query):
@@ -161,7 +168,7 @@ class _StoredOrderReader(_ViewReader):
 
 
 class _SortingReader(_ViewReader):
-    """Reads at least the remaining groups, and lets sort keys decide which rows follow the position."""
+    """Sorts each group. To continue, it reads from the position's group or earlier, and drops the rows up to its sort key."""
 
     def __init__(self, session: Any, query: Query, level: int | None, ahead: int, sort: Sort) -> None:
         super().__init__(session, query, level, ahead, sort)

@@ -20,15 +20,15 @@ from fluvial.base.query.plan import QueryError, QueryTable
 from fluvial.base.query.tables import CATALOGUE, catalogues_of, no_answer
 
 LEASE_SECONDS = 0.5
-# The blocks are rows of the catalogue's table, which every reader may read. No view can have this name.
+# The blocks are rows of the catalogue of series, a table that every reader may read. No view can have this name.
 _PARTITION = ("#read-blocks", 0)
 
-# "pending" blocks nobody yet. It tells a later `apply` what the first one has found.
+# "pending" blocks nobody yet. It notes that a view must be blocked later, also by the next `apply` after an interruption.
 BlockState = Literal["pending", "switching", "removed"]
 
 
 class ReadBlock(NamedTuple):
-    """One recorded state of a view. It can have several."""
+    """One recorded `BlockState` of a view. A view can have several at once."""
 
     view: str
     state: str

@@ -2,6 +2,9 @@
 
 DuckDB gives each row a `SORT_KEY`: bytes that order it as ``ORDER BY`` would, and that no other row has. So a page continues
 after the sort key of its last row, even if that row has been deleted since.
+
+Cells are values as Cassandra stores them. Rows arrive in groups, such as the rows of one time, and the groups are already in
+order. So only one group at a time is held and sorted, and a large one spills into a temporary DuckDB database.
 """
 
 import tempfile
@@ -32,7 +35,7 @@ RANK = "fluvial_rank"
 # A larger group is sorted in temporary files.
 MAX_HELD_BYTES = 32 << 20
 SPILLING_MEMORY = "256MB"
-# A sort key must fit into a cursor. Values that only differ after so many bytes count as equal.
+# A sort key must fit into a cursor. Values that only differ after this many bytes count as equal.
 MAX_VALUE_BYTES = 2_000
 _SPILLED_BATCH_ROWS = 5_000
 

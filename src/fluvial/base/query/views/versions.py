@@ -1,4 +1,8 @@
-"""Read the rows of a view's table with their versions, for rebuilds, erasures, audits and live streams."""
+"""Read the rows of a view's table with their versions, for rebuilds, erasures, audits and live streams.
+
+A row's version is its write timestamp in Cassandra. It is read from the column `EXACT`, which is never null. The other columns
+are returned as cells: as Cassandra stores them, and not converted to the view's types.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
