@@ -1,4 +1,8 @@
-"""All that one file declares: tables and views, or pipelines."""
+"""`Declaration`: all that one SQL file or Python module declares, such as tables, views, functions and pipelines.
+
+The planner combines the declarations of a deployment into its catalog. A pipeline is a view that is written in Python; pipelines,
+their lookups and alert rules are translated into SQL before that.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -22,7 +26,7 @@ SHIPPED_SCHEMA_DIR = Path(__file__).parents[2] / "schemas"
 class SqlSource:
     """The text of some statements. Errors call it ``file``, even if Python has supplied it.
 
-    Its ``origin`` is the user, a shipped application, or the translation of a Python declaration.
+    Its ``origin`` is the user, an application that is shipped with fluvial, or the translation of a Python declaration.
     """
 
     file: str
@@ -32,7 +36,7 @@ class SqlSource:
 
     @property
     def lines(self) -> list[str]:
-        """The text without what differs between two checkouts of a file."""
+        """The lines of the text, without what can differ between checkouts: line endings, a BOM and trailing whitespace."""
         return re.split(r"\r\n?|\n", self.text.removeprefix("\ufeff").rstrip())
 
 
@@ -63,7 +67,7 @@ class Declaration(metaclass=CheckedArguments):
     views: tuple[View, ...] = field(default=(), kw_only=True, repr=False)
     macros: tuple[Macro, ...] = field(default=(), kw_only=True, repr=False)
     functions: tuple[Function[..., Any], ...] = field(default=(), kw_only=True, repr=False)
-    # The text from which statements were read, and these statements. `dataclasses.replace` can give it others.
+    # The SQL text, and the statements that were read from it. `sql` compares these, since `dataclasses.replace` can change them.
     parsed: tuple[SqlSource, object] | None = field(default=None, kw_only=True, repr=False, compare=False)
 
     if TYPE_CHECKING:
@@ -142,7 +146,7 @@ class Declaration(metaclass=CheckedArguments):
 
 
 def parse_sql(source: SqlSource) -> Declaration:
-    """Return the statements of a text. Raises like `Declaration.from_sql`."""
+    """Return the declaration with the statements of a text. An invalid statement raises a `PipelineError`."""
     from fluvial.stream_apps.declare.sql.statements import read_statements  # loads DuckDB
 
     tables, views, macros = read_statements(source.text, source.file)

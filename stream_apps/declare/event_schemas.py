@@ -1,4 +1,4 @@
-"""Finds the Avro schemas of declared topics, and checks the fields that these name."""
+"""Finds the Avro schema of a `Topic` that is declared in Python, and checks the fields that the declaration names against it."""
 
 import copy
 from collections.abc import Sequence
@@ -25,7 +25,9 @@ _ARTICLES = {
 
 
 def find_schema(event: str, declarations: Sequence[Declaration], directory: Path | None = None) -> dict[str, Any]:
-    """Return a schema from the ``schemas`` of some declarations, from a directory, or else from one of theirs.
+    """Return the Avro schema with the full name ``event``.
+
+    It is looked for in the ``schemas`` of the declarations, in ``directory``, in their directories, and among the shipped ones.
 
     Raises:
         SchemaError: there is none, or one is invalid.

@@ -1,4 +1,8 @@
-"""Declarations of topics that other systems write."""
+"""`External`: the declaration of a Kafka topic that another system writes, and of how its records become events.
+
+It is the ``source`` of a `Topic` or SQL table. The copier, a service, reads it and converts the records. This module only checks
+the declaration.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -166,5 +170,8 @@ class External(metaclass=CheckedArguments):
 
 
 def template_parts(text: str) -> list[str]:
-    """Split the source of a field into texts and paths, which alternate. It begins and ends with a text, which may be empty."""
+    """Split an entry of ``fields``, such as ``"{a}-{b}"``, into literal texts and paths, which alternate.
+
+    The list begins and ends with a text, which may be empty. An entry without braces is one path.
+    """
     return _PLACEHOLDER.split(text) if "{" in text else ["", text, ""]

@@ -1,7 +1,10 @@
-"""Descriptions of functions, for digests: their syntax trees and the values that they use.
+"""Describes a Python function as nested plain values: its syntax tree, and the values of the variables that it uses.
 
-A description does not depend on the version of Python. Comments, layout and the function's own name do not count.
-Digests are stored, so descriptions never change. What they lack of classes, dicts and other objects is in `used_definitions`.
+A digest of this description tells whether a user's function has changed, so that its views must be rebuilt. A description does
+not depend on the version of Python. Comments, layout and the function's own name do not count.
+
+Digests are stored, so the form of descriptions must never change. They do not show everything about classes, dicts and other
+objects; `used_definitions` adds the source of these.
 """
 
 import ast
@@ -25,7 +28,7 @@ from fluvial.errors import PipelineError
 
 # Fields of syntax trees that change nothing.
 _SILENT = frozenset({"annotation", "kind", "type_comment"})
-# Their text is their value.
+# Objects of these types are described by their `str`.
 _PRINTABLE = (date, time, timedelta, tzinfo, Number, PurePath, UUID, range, slice, bytearray)
 
 _Place = tuple[int, int]
@@ -98,7 +101,7 @@ class FunctionDescriber:
         return self._describe_object(value, module)
 
     def _describe_object(self, value: Any, module: str) -> Any:
-        """Return an object by its content.
+        """Describe an object by its content, or only by the name of its class if it belongs to a library.
 
         The content of a library's own objects, such as a logger, differs between processes.
         """
@@ -121,6 +124,7 @@ class FunctionDescriber:
         return f"{module}.{named.__qualname__}"
 
     def _name_module(self, module: str, qualified_name: str) -> str:
+        """Return the name under which a module is described."""
         del qualified_name
         return module
 
@@ -128,7 +132,10 @@ class FunctionDescriber:
         return node.decorator_list if isinstance(node, ast.FunctionDef) else []
 
     def _list_used_values(self, name: str, value: Any, code: list[ast.AST]) -> list[tuple[str, Any]]:
-        """Return what a global variable contributes to some code."""
+        """Return the labelled values that describe a global variable which ``code`` uses.
+
+        Subclasses can follow its attributes.
+        """
         del code
         return [(name, value)]
 

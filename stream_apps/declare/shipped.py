@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fluvial.stream_apps.declare.declaration import Declaration, SqlSource, parse_sql
 
-# The materialized views of each. Every release has had the first two.
+# The materialized views of each application. Every release has had the first two.
 APPLICATIONS: Mapping[str, tuple[str, ...]] = {
     "iot": ("sensor_minute", "sensor_hour", "site_day", "sensor_latest"),
     "social": (

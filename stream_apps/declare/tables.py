@@ -8,7 +8,10 @@ MAX_PARTITION_ROWS = 100_000
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """The primary key of a table, and after how many days its rows expire, rounded up; 0 keeps them."""
+    """The name and the primary key of a Cassandra table.
+
+    ``retention_days`` is the time after which its rows expire, rounded up; 0 keeps them.
+    """
 
     name: str
     partition_key: tuple[str, ...]

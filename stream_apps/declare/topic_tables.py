@@ -1,4 +1,4 @@
-"""The table of a topic that is declared by its Avro schema, instead of in SQL."""
+"""Derives the `SqlTable` of a `Topic`, which is declared in Python by an Avro schema, so that views can read it."""
 
 import re
 from collections.abc import Iterable, Mapping

@@ -1,4 +1,4 @@
-"""Declarations of event topics."""
+"""`Topic`: the declaration in Python of a Kafka topic with Avro events; and the built-in topics of sensor readings and posts."""
 
 import re
 from collections.abc import Sequence

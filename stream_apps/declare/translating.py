@@ -1,4 +1,9 @@
-"""What loading and planning need for declarations with pipelines: their translation into SQL, and two checks."""
+"""What the loading and planning of declarations need for pipelines, the views that are written in Python.
+
+`translate_declarations` turns them into SQL, and only imports the translation if there are any. `is_same_declaration` recognizes
+a module that is both imported by a program and loaded as a file. `check_lookup_pseudonyms` checks that a lookup (a table of
+master data) has pseudonyms in its key if the events that join it do.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
@@ -25,10 +30,12 @@ def translate_declarations(declarations: Sequence[Declaration]) -> tuple[list[De
 
 
 def is_same_declaration(loaded: Declaration, given: Declaration, module: str) -> bool:
-    """Return whether a program has itself imported the declaration of a module. Their lists of functions may differ.
+    """Return whether a program has ``given`` the same declaration that was ``loaded`` from ``module``.
+
+    Their lists of functions may differ.
 
     Raises:
-        PipelineError: it has given another one with a pipeline of the same name.
+        PipelineError: they differ, but have a pipeline of the same name.
     """
     loaded, given = (replace(declaration, functions=()) for declaration in (loaded, given))
     shared_names = {one.name for one in loaded.pipelines} & {one.name for one in given.pipelines}
@@ -41,7 +48,10 @@ def is_same_declaration(loaded: Declaration, given: Declaration, module: str) ->
 
 
 def _describe(value: object) -> object:
-    """A file that is loaded twice has other objects for its functions and classes, so these count by their code and names."""
+    """Return a comparable form of a declaration, with functions by their code and classes by their names.
+
+    A file that is loaded twice has different objects for both.
+    """
     from fluvial.stream_apps.declare.function_descriptions import FunctionDescriber  # loads NumPy
 
     if isinstance(value, FunctionType):

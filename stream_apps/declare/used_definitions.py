@@ -1,5 +1,6 @@
 """Finds the statements that define the classes, dicts and other objects which some functions use.
 
+These statements become a part of a function's digest, so that editing them rebuilds the views that call the function.
 The value of such an object does not show all that it does, and can differ between processes: the order of a dict matters in a
 list of rules, but is random if the dict was made from a set. The source has neither problem.
 
@@ -61,6 +62,8 @@ class _Scope:
 
 
 class _Collector:
+    """Follows the variables that functions use, and collects the statements that define them in ``definitions``."""
+
     def __init__(self, is_own: Callable[[str], bool]) -> None:
         self.definitions: set[str] = set()
         self._is_own = is_own
@@ -118,7 +121,10 @@ class _Collector:
         return [(variable, module, name) for module, name in imports if not self._is_own(module)]
 
     def _follow_into(self, module: ModuleType | None, name: DottedName) -> None:
-        """Without a name, any variable may be used, as by ``getattr(rules, kind)``."""
+        """Follow a name in another module, if that belongs to the application.
+
+        An empty name means that any of its variables may be used, as by ``getattr(rules, kind)``.
+        """
         if module is None or not self._is_own(module.__name__):
             return
         scope = self._open_module(vars(module))

@@ -1,4 +1,7 @@
-"""Which variables a piece of Python reads, assigns or alters, as far as its syntax shows."""
+"""Finds which variables a piece of Python reads, assigns or alters, as far as its syntax shows.
+
+`used_definitions` uses this to find the statements on which a user's function depends.
+"""
 
 import ast
 from collections.abc import Iterator, Sequence
@@ -32,7 +35,8 @@ def list_free_names(node: ast.AST) -> set[DottedName]:
 def index_writers(statements: Sequence[ast.stmt]) -> dict[str, list[ast.stmt]]:
     """Return the statements that assign or alter each variable, in their order. Imports do not count.
 
-    A statement also alters what a function alters that it calls, as a decorator does that fills a dict of rules.
+    A statement that calls a function also alters the variables which that function alters. An example is a decorator that
+    fills a dict of rules.
     """
     effects = {node.name: _list_effects(node) for node in statements if isinstance(node, ast.FunctionDef)}
     writers: dict[str, list[ast.stmt]] = {}

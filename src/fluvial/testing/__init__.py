@@ -1,4 +1,6 @@
-"""Tests of views without servers.
+"""Lets users test their views without servers.
+
+`run` computes the views in memory. `simulate` runs workers and sinks on simulated servers with faults, and checks the rows.
 
 from fluvial.testing import run, simulate
 

@@ -1,4 +1,10 @@
-"""Replaces the Faust app of a service. Membership, fetching and commits, which Faust and aiokafka provide, are simulated."""
+"""Replaces the Faust app of a worker or sink in simulations.
+
+`SimulatedApp` does on a `SimulatedKafka` what Faust and aiokafka do in production: it joins a consumer group, fetches batches,
+and commits offsets. An agent is the service's coroutine that consumes the batches of a topic. A partition's `FinishedPrefix`
+tracks up to which offset all batches are acknowledged, which is what may be committed. A generation here is that of the consumer
+group, and grows with each rebalance.
+"""
 
 import asyncio
 import contextlib
@@ -44,7 +50,7 @@ class PendingBatch:
 
 
 class AgentStream:
-    """Batches for an agent. Requesting the next one acknowledges the last, unless it was held."""
+    """The batches for an agent. Requesting the next batch acknowledges the last, unless the agent has called its ``hold``."""
 
     def __init__(self, app: "SimulatedApp") -> None:
         self._app = app
@@ -89,7 +95,15 @@ class FetchConditions:
 
 
 class SimulatedApp:
-    """Replaces `BatchApp`, with its consumer and flow control. From ``group`` on, it has the parameters of `batch_app`."""
+    """Replaces `BatchApp`, with its consumer and flow control.
+
+    ``groups`` returns a consumer group by its name. The parameters from ``group`` on are those of `batch_app`.
+
+    Attributes:
+        flowing: whether batches are fetched and delivered; not during a rebalance.
+        frozen: whether the app has failed, so that it commits nothing more.
+        revision: the revision of the deployment, which is reported with each commit.
+    """
 
     # A simulated restore takes no time, so no stop interrupts it.
     should_stop = False
@@ -199,6 +213,7 @@ class SimulatedApp:
     async def resubscribe(
         self, topics: Sequence[BatchTopic], agent: BatchAgent, on_drained: Callable[[], None] = lambda: None
     ) -> None:
+        """Switch to other topics at the next rebalance, and wait for that. ``agent`` consumes the new topics."""
         has_switched = asyncio.Event()
 
         def switch() -> None:
@@ -224,6 +239,7 @@ class SimulatedApp:
         yield
 
     async def fail_stop(self, error: BaseException) -> None:
+        """Stop the app because of an error, without a further commit. `run` raises the first such error."""
         self.frozen = True
         if self.failure is None:
             self.failure = error
@@ -344,6 +360,7 @@ class SimulatedApp:
     # --- reading and committing
 
     def finish(self, pending: PendingBatch) -> None:
+        """Acknowledge a batch, unless its partition has been revoked since it was fetched."""
         if self.prefixes.get(pending.tp) is pending.prefix:
             pending.prefix.finish(pending)
         self.wake()

@@ -232,7 +232,10 @@ class SimulatedCassandra:
         return rows
 
     def views(self, readers: int) -> dict[str, dict[str, dict[Key, RowCells]]]:
-        """Return the live rows of all tables for each choice of ``readers`` replicas, without repairing any."""
+        """Return what each combination of ``readers`` replicas would answer, without repairing any.
+
+        The result has the live rows by the names of the replicas, and then by table.
+        """
         return {
             " and ".join(r.name for r in chosen): {t: self.live(self.merged(t, chosen)) for t in self.tables}
             for chosen in combinations(self.replicas, readers)
@@ -306,7 +309,7 @@ def _table_metadata(table: TableSpec) -> Any:
 
 
 class VersionWatch:
-    """A reader at QUORUM that records in `regressions` when a row changes back to an older version (I3)."""
+    """A reader at QUORUM that records in `regressions` when a row changes back to an older version, which must never happen."""
 
     def __init__(self, cassandra: SimulatedCassandra) -> None:
         self.regressions: list[str] = []
@@ -314,6 +317,7 @@ class VersionWatch:
         self._seen: dict[tuple[str, Key], int] = {}
 
     def read_tables(self) -> None:
+        """Read all tables once, and compare the version of each row with the newest one seen before."""
         for table in self._cassandra.tables:
             for key, cells in (self._cassandra.read_quorum(table) or {}).items():
                 version = max(cell.written for cell in cells.values())

@@ -1,6 +1,8 @@
-"""Runs views on simulated servers that fail, and compares everything that they have stored with their queries.
+"""`simulate`: runs views on simulated servers that fail, and compares everything that they have stored with their queries.
 
-tests/README.md describes the invariants I1 to I8. Each violation is one line that begins with its invariant.
+Each violation is one line that begins with the number of its invariant, as in tests/README.md. I1: acknowledged events are in the
+log. I3: no row changes back to an older version. I5: the events of a key stay in order. I6: no process fails or gets stuck.
+`ViewChecks` adds the checks of each view.
 """
 
 import logging
@@ -109,7 +111,7 @@ def simulate(
 def new_simulation(
     catalog: Catalog, events: Mapping[Any, TopicInput], seed: int, until: datetime | str | None
 ) -> Simulation:
-    """Return the simulation of `simulate`. ``events`` are by topic; None stands for the only one."""
+    """Return a simulation that has not run yet. ``events`` are by topic; the key None stands for the only topic."""
     deployment = Deployment(catalog)
     plan = draw_plan(seed)
     by_topic, _ = deployment.read_inputs(events, PARTITIONS)

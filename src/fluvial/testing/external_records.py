@@ -1,4 +1,8 @@
-"""Convert the records that a test gives for an external topic, with the code of the copier."""
+"""Converts the records that a test gives for an external topic, with the code of the copier.
+
+In production, the copier reads an external topic (the source), which another system owns, and writes its records as events to a
+topic of fluvial. Here the test's values are encoded in the source's format, and passed through the same `Converter`.
+"""
 
 import io
 import json
@@ -68,7 +72,10 @@ class _JsonValues(JsonFormat):
 
 
 class _RegisteredValues:
-    """Avro or Protobuf without a registry. Values without a schema are passed on as they are."""
+    """Encodes and decodes the values of formats that normally need a schema registry: Avro and Protobuf.
+
+    A value with a schema is written and read as Avro. A value without one is passed on as if it had been decoded.
+    """
 
     def __init__(self) -> None:
         self._schemas: list[dict[str, Any]] = []

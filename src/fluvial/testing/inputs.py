@@ -1,4 +1,4 @@
-"""The forms in which a test gives its events: dicts, data frames, and the records of external topics."""
+"""The forms in which a test gives its events (dicts, data frames, records of external topics), and their encoding as records."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -61,13 +61,13 @@ class EncodedEvent:
 
 
 def read_once(given: Any) -> Any:
-    """Return an input that can be inspected: an iterable of items becomes a list, and anything else stays."""
+    """Return an input that can be read repeatedly: an iterable of items becomes a list, and anything else stays as it is."""
     has_items = isinstance(given, Iterable) and not isinstance(given, Mapping | str | bytes) and not _is_frame(given)
     return list(given) if has_items else given
 
 
 def name_inputs(given: Any, topic: str | None) -> Mapping[Any, TopicInput]:
-    """Return inputs by topic or table. Without a dict they belong to ``topic``, where None stands for the only one."""
+    """Return inputs as a dict by topic or table. If ``given`` is no dict, it belongs to ``topic``; None means the only one."""
     return given if isinstance(given, Mapping) else {topic: given}
 
 

@@ -43,7 +43,13 @@ class PartitionLog:
 
 @dataclass(frozen=True, slots=True)
 class NetworkConditions:
-    """One-way latency in seconds, and probabilities of faults."""
+    """The one-way latency in seconds, as a range, and the probabilities of faults for each request.
+
+    Attributes:
+        offset_gap: some offsets are skipped before the records.
+        delivery_lost: the records never arrive.
+        delivery_unanswered: the records are stored, but the sender gets a timeout.
+    """
 
     latency: tuple[float, float] = (0.002, 0.04)
     offset_gap: float = 0.0
@@ -163,7 +169,10 @@ class SimulatedKafka:
 
 
 class SimulatedPublisher:
-    """Replaces `fluvial.base.transport.publisher.Publisher`, and returns real `Delivery` objects."""
+    """Replaces `fluvial.base.transport.publisher.Publisher`, and returns real `Delivery` objects.
+
+    If it is ``gapless``, no record reaches a partition after an earlier one for that partition was lost.
+    """
 
     def __init__(self, kafka: SimulatedKafka, process: Process, *, gapless: bool = False) -> None:
         self.shared_headers: Headers = []
@@ -264,9 +273,9 @@ class Group:
     committed: dict[TP, int] = field(default_factory=dict)
     #: The revisions of the deployment that were committed with the offsets.
     revisions: dict[TP, int] = field(default_factory=dict)
-    #: The encoded notes that were committed with them.
+    #: The encoded notes that were committed with the offsets, such as why a partition is paused.
     notes: dict[TP, str] = field(default_factory=dict)
-    #: The rest of their metadata. Members only commit it if this is not None, because few runs need it.
+    #: The rest of the commits' metadata. Members only commit it if this is not None, because few runs need it.
     descriptions: dict[TP, str] | None = None
     generation: int = 0
     rebalancing_since: float | None = None
@@ -324,7 +333,7 @@ class Group:
         """Store committed offsets.
 
         Raises:
-            NotAMemberError: the process is a zombie.
+            NotAMemberError: the process is no longer a member of this generation.
         """
         self._current_member(name, generation)
         self.committed |= offsets

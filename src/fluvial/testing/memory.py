@@ -1,4 +1,9 @@
-"""A worker in memory: events in, the rows of the tables out, by the code that runs in production."""
+"""A worker in memory, for `fluvial.testing.run`: it turns events into the rows of views, with the code that runs in production.
+
+`Deployment` has the plans, schemas and codecs of some declarations. `MemoryWorker` keeps a list of records for each place, a pair
+of a topic and a partition, and a stage that runs the tables and views there. It appends the stages' output to these lists, and
+writes marks (records without a value, at which views refresh) until no view has unpublished changes.
+"""
 
 import json
 import time
@@ -66,7 +71,9 @@ class Deployment:
         return Decoder(self.schemas[table.topic if table else topic], self._registered)
 
     def source(self, name: str | None) -> str:
-        """Return the topic of a table or topic. None stands for the only table that views read, or the only one of events.
+        """Return the topic for the name of a table or topic.
+
+        None stands for the only table that views read, or else for the only table of events.
 
         Raises:
             PipelineError: nothing has the name, or there is none and several tables come into question.
@@ -279,7 +286,7 @@ class MemoryWorker:
         self._append_output(stage, output)
 
     def _mark_views(self) -> bool:
-        """Write a mark into each partition in which a view has dirty rows; return whether there was any."""
+        """Write the marks that let views publish their pending changes and expire events; return whether there were any."""
         partitions = dict.fromkeys(self._deployment.plans, self._partitions)
         pacer = EpochPacer(self._deployment.plans, partitions)
         barriers = pacer.list_barriers(self._stages.values(), Flush(FlushReason.END_OF_RUN), self.now_ms)
@@ -323,7 +330,7 @@ class MemoryWorker:
                     self._append((records.topic, record.partition or 0), record.key, record.value, record.headers)
 
     def _event_at(self, place: tuple[str, int], offset: int) -> tuple[int, Event]:
-        """Return the number and the given event of a record. One that a view has written comes last, and has no fields."""
+        """Return the number and the given event of a record. A record that a view has written sorts last, and has no fields."""
         return self._events.get((*place, offset), (len(self._events), {}))
 
     def _append(
@@ -341,7 +348,8 @@ class MemoryWorker:
 def _create_tables(catalog: Catalog, clock_ms: int) -> dict[str, MemoryViewTable]:
     """Return an empty table for each view.
 
-    Where fluvial has written the SQL, a test expects windows of any age, in the order of time. These only expire in a timeline.
+    For pipelines and shipped views, whose SQL fluvial has written, a test expects windows of any age, in the order of time. So
+    their rows only expire when a timeline advances the clock.
     """
     written = {view.name for one in catalog.declarations if one.sql and one.sql.origin != "user" for view in one.views}
     tables = {view.name: MemoryViewTable(view, 0 if view.name in written else clock_ms) for view in catalog.views}

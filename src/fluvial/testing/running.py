@@ -1,4 +1,8 @@
-"""`run`: gives the inputs of a test to a worker in memory."""
+"""`run`: computes the views of a declaration in memory, from the events that a test gives.
+
+The events arrive all at once, or at the times of a timeline (a list of `At`). The records of a changing table are published in
+rounds, between which the views refresh, so that they see updates and deletions and not only the last version of each row.
+"""
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,6 +1,10 @@
 """A simulated run: workers, sinks and a gateway on simulated servers, with seeded faults and a virtual clock.
 
 `draw_plan` draws everything that determines a run from its seed, `Simulation` runs the plan, `checks` examines the result.
+
+A fault kills, pauses or replaces a process, or disturbs Kafka or Cassandra. A zombie is a paused process that resumes after it
+was replaced. A failpoint is a named place in the product's code, at which the simulation may kill the process. After the plan's
+duration, all faults end, the services catch up and stop, and the tables are read.
 """
 
 import asyncio
@@ -56,6 +60,7 @@ CHECKPOINTS = checkpoint_topic(WORKERS_GROUP)
 SEGMENTS = segment_topic(CHECKPOINTS)
 PARTITIONS, WORKERS, SINKS = 2, 2, 2
 REQUEST_SECONDS, RESPONSE_SECONDS, RECOVERY_SECONDS = 2.0, 3.0, 240.0
+# How often the clock that times views jumps ahead, and by how much, so that a view seems slow.
 SLOW_LAP_PROBABILITY = 0.004
 SLOW_LAP_SECONDS = 1.5
 
@@ -64,6 +69,7 @@ FaultKind = Literal["kill", "pause", "replace", "stop", "join", "broker stall", 
 FAULTS: dict[FaultKind, int] = {
     "kill": 4, "pause": 3, "replace": 2, "stop": 1, "join": 1, "broker stall": 1, "node down": 1, "compaction": 1, "bit flip": 1,
 }  # fmt: skip
+# The rows that readers would see: by the names of the replicas that they ask, then by table and primary key.
 Views = Mapping[str, Mapping[str, Mapping[Key, RowCells]]]
 
 
@@ -277,7 +283,10 @@ class Simulation:
                 self.loop.shut_down()
 
     def ledgers(self) -> Iterator[tuple[StateId, int, Mapping[str, Mapping[str, int]]]]:
-        """Yield the covered offset and the ledger of the newest checkpoint of each partition."""
+        """Yield for each partition its id, the offset that its newest checkpoint covers, and that checkpoint's ledger.
+
+        A ledger counts, for each table and view, what has happened to the records.
+        """
         counts = {topic: len(self.kafka.topics.get(topic, ())) for topic in self.deployment.plans}
         ids = [StateId(t, p, 0) for t, count in counts.items() for p in range(count)]
         read = partial(self.kafka.read, CHECKPOINTS)
@@ -476,7 +485,10 @@ class Simulation:
         )
 
     def _read_view_clock(self) -> float:
-        """Let a view seem slow now and then, so that workers isolate it."""
+        """Return the clock that times views.
+
+        It jumps now and then, so that workers move a seemingly slow view to its own lane.
+        """
         if self.plan.faults and not self.faults_ended and self._lap_rng.random() < SLOW_LAP_PROBABILITY:
             self._view_seconds += SLOW_LAP_SECONDS
         return self._view_seconds
@@ -595,7 +607,7 @@ class Simulation:
             process.resume()
 
     def _corrupt_checkpoint(self) -> None:
-        """Flip a bit of the newest chunk."""
+        """Flip a bit in the newest record of checkpoint data, which excludes manifests."""
         for log in reversed(self.kafka.topics[CHECKPOINTS]):
             for i, r in reversed(list(enumerate(log.records))):
                 if r.value and b"manifest" not in (r.key or b""):

@@ -1,4 +1,8 @@
-"""Timelines: inputs that arrive at different times, between which events expire."""
+"""Timelines for `fluvial.testing.run`: lists of `At`, whose inputs arrive at different times.
+
+Between two moments the clock advances, so events and rows can expire. This module checks a timeline, and has the worker in memory
+that follows its clock.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

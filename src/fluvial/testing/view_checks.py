@@ -1,4 +1,9 @@
-"""Checks what a simulated run has stored for a view; see `checks`."""
+"""Checks what a simulated run has published and stored for one view, against DuckDB's result for its query.
+
+Each violation begins with the number of its invariant, as in tests/README.md. I1: records with equal versions are equal. I4: the
+ledger, which counts what happened to each record, adds up, and failed rows have dead letters. I8: the final rows and alerts are
+those of the query.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -28,6 +33,7 @@ from fluvial.testing.cassandra import Key, RowCells, python_value
 from fluvial.testing.simulation import Simulation
 from fluvial.testing.view_epochs import PrefixQuery, check_epochs
 
+# What can happen to a record, as the ledger names it. Ticks are marks and other records without an event.
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered", "dead_lettered")
 
 
@@ -117,11 +123,15 @@ class ViewChecks:
             yield from check_epochs(self._view, query, results, simulation.deployment.decoder(topic))
 
     def _has_horizon(self) -> bool:
+        """Return whether events may have expired, because a table of the view has got an expiry mark."""
         logs = (log for topic in self._view.table_topics.values() for log in self._simulation.kafka.topics[topic])
         return any(RETENTION_HEADER in dict(record.headers) for log in logs for record in log.records)
 
     def _compare(self, expected: list[Row], actual: list[Row]) -> RowDifference:
-        """Rows that expire during the run may be there or not, because an outage delays that. Older ones must be gone."""
+        """Return how the stored rows differ from the expected ones.
+
+        Rows that expire during the run may be there or not, because an outage delays their removal. Older ones must be gone.
+        """
         if not self._view.layout.retention_ms:
             return compare_rows(expected, actual)
         start_ms = self._simulation.kafka.start_ms

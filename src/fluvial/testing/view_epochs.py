@@ -1,4 +1,11 @@
-"""Checks that each row which a view has ever published is one of its query for the prefix of an epoch."""
+"""Checks that every row which a view has ever published in a simulation was correct at some moment.
+
+An epoch is the records that the brokers had received by some time, and a barrier is the record that ends it in a partition. The
+prefix of an epoch is all records up to that point. `PrefixQuery` runs the view's SQL in DuckDB over a prefix, as the reference.
+`check_epochs` requires that the rows of each published version are in the result for one prefix.
+
+A table refuses late events: those before its horizon, the time before which events have expired. The reference skips them too.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -42,7 +49,10 @@ Place = tuple[str, int]
 
 
 class Prefix(NamedTuple):
-    """``ends`` has the offset before which records count, by place. Other places have no records."""
+    """The beginning of the logs. ``ends`` has the offset before which records count, by place; other places have none.
+
+    ``clock_ms`` is the value of ``now()``.
+    """
 
     ends: Mapping[Place, int]
     clock_ms: int = 0
@@ -55,7 +65,10 @@ def _open_shared_database() -> Any:
 
 
 class PrefixQuery:
-    """Runs the text of a view over prefixes of the logs of its tables. Neither plan nor operator take part."""
+    """Runs the SQL of a view in DuckDB over prefixes of its tables' logs, independently of the view's plan and operators.
+
+    ``new_stage`` creates a worker's stage for a topic and partition. It is only used to decode and validate the records.
+    """
 
     def __init__(
         self,
@@ -127,7 +140,7 @@ class PrefixQuery:
             return list_rows(reference.compute(view.name, texts))
 
     def list_epochs(self, generation: int, partition: int | None = None) -> dict[int, Prefix]:
-        """Return the prefix of each epoch whose barrier is in all partitions, or in one. The earliest is first."""
+        """Return the prefix of each epoch whose barrier is in all partitions, or in ``partition``. The earliest is first."""
         prefixes = defaultdict[int, dict[Place, int]](dict)
         logs = {place: log for place, log in self._logs.items() if place[0] in self._view.topics.values()}
         logs = {place: log for place, log in logs.items() if partition in (None, place[1])}
@@ -142,7 +155,7 @@ class PrefixQuery:
         }
 
     def find_tasks(self, values: pa.Table) -> I64:
-        """Return the partitions that compute some rows of a view which does not publish these numbers."""
+        """Return the partition that computes each of some rows, for a view whose records do not say it."""
         view = self._view
         traits = view.nodes[-1].traits
         assert traits.partitioning is not None

@@ -1,4 +1,4 @@
-"""The table of a view in memory."""
+"""Stands in for the Cassandra table of a view in `fluvial.testing.run`: it collects the view's changes as sorted Python rows."""
 
 import math
 from functools import partial

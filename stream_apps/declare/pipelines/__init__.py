@@ -1,1 +1,1 @@
-"""Pipelines: a way to write views in Python. `translation` turns them into SQL, so nothing else knows them."""
+"""Pipelines: a way to write windowed views in Python. `translation` turns them into SQL, so no other code knows them."""

@@ -1,4 +1,8 @@
-"""The built-in aggregates. `translation.formulas` and `translation.series` have their SQL."""
+"""The built-in aggregates, which declare the columns of a pipeline (a windowed view that is written in Python).
+
+The classes only hold and check arguments; `translation.formulas` and `translation.joined_parts` write their SQL. A rollup is a
+pipeline that reads the rows of another. In the short form, a pipeline names its aggregates by words such as "top".
+"""
 
 import dataclasses
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Declarations of filters and computed fields: functions of whole columns."""
+"""The Python functions in pipelines: filters and computed fields, which get whole columns of events as numpy arrays."""
 
 import re
 from collections.abc import Callable
@@ -67,7 +67,7 @@ class Computed(metaclass=CheckedArguments):
 
 
 def check_field_name(name: object, what: str) -> None:
-    """Raise a `PipelineError` for an invalid name. The columns that the translation adds have two underscores."""
+    """Raise a `PipelineError` for an invalid name. Double underscores are reserved for the columns of the generated SQL."""
     if not isinstance(name, str) or not _FIELD_NAME.fullmatch(name) or "__" in name:
         raise PipelineError(
             f"{what}: {name!r} is no name for a field", hint="use letters, digits and single underscores"
@@ -75,5 +75,5 @@ def check_field_name(name: object, what: str) -> None:
 
 
 def require_function(declared: object, name: str) -> None:
-    """Raise a `PipelineError` unless an attribute is None or a plain function, whose source gives its digest."""
+    """Raise a `PipelineError` unless an attribute is None or a plain function, whose source can be read to detect changes."""
     require_type(declared, (name,), FunctionType | None, _FUNCTION_HINT)

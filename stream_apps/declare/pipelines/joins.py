@@ -1,4 +1,4 @@
-"""Declarations of joins of two streams."""
+"""`Join`: the declaration of a join of two topics within a time range, as the source of a pipeline."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

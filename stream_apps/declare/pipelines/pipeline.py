@@ -1,4 +1,8 @@
-"""The declaration of a pipeline: source, key, window, aggregates and table. It is frozen data that only checks itself."""
+"""`Pipeline`: the declaration of a view in Python, by its source, key, window, aggregates and table.
+
+It is frozen data that only checks itself; the package `translation` writes its SQL. Aggregates are given as a dict of `Aggregate`
+objects, or in the short form, as words such as "sum" whose field is named by a separate argument.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field

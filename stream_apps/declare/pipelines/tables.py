@@ -1,4 +1,4 @@
-"""The layout of a pipeline's Cassandra table."""
+"""`Table`: the options with which a pipeline chooses the primary key and the retention of its Cassandra table."""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal

@@ -1,7 +1,7 @@
 """The table option ``arrival_time``, which names a column for the broker's timestamp of each record.
 
 Decoding fills that column, so it is a function of the log, and the same for every reader. Senders cannot know its value, and it
-differs between the copies of an event. So nothing that accepts, places or identifies an event may depend on it.
+differs between the copies of an event. So nothing that accepts, partitions or identifies an event may depend on it.
 """
 
 from collections.abc import Iterator, Mapping
@@ -20,7 +20,7 @@ def mark_arrival_time(table: SqlTable, name: str) -> SqlTable:
 
 
 def check_arrival_time(table: SqlTable, options: Mapping[str, Option]) -> None:
-    """Raise a `PipelineError` if a table cannot have its arrival time."""
+    """Raise a `PipelineError` if the option conflicts with the table's other options or with the column's constraints."""
     for column in table.columns:
         for problem, hint in _list_obstacles(table, column) if column.is_arrival_time else ():
             options[ARRIVAL_TIME].location.refuse(problem, hint)

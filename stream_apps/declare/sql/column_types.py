@@ -1,4 +1,8 @@
-"""Reads the type of a column, also in the spellings of PostgreSQL and MySQL that DuckDB lacks."""
+"""Reads the type of a column, also in the spellings of PostgreSQL and MySQL that DuckDB lacks.
+
+The result is the type as DuckDB prints it, with what DuckDB would ignore, such as a length. Named types are those of ``CREATE
+TYPE``. The module also replaces their names by their definitions in queries and expressions.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -149,7 +153,10 @@ def find_named_types(tokens: Sequence[Token], named_types: NamedTypes) -> list[R
 
 
 def replace_spans(text: str, replacements: Sequence[Replacement], offset: int = 0) -> str:
-    """Return a text with ascending replacements. Their indexes count from ``offset`` characters before it."""
+    """Return a text with some replacements, which must be in ascending order.
+
+    Their indexes refer to a larger text, in which this one begins at ``offset``.
+    """
     for start, end, new_text in reversed(replacements):
         text = text[: start - offset] + new_text + text[end - offset :]
     return text

@@ -1,4 +1,8 @@
-"""Declarations in SQL: tables that producers write, views over them, and macros."""
+"""The data classes for what SQL files declare: tables that producers write, views over them, and macros.
+
+The parser in this package creates them, and the planner reads them. `Location` is a place in a file, for error messages. The
+table of a view is its Cassandra table. A digest is the hash by which a change of a view's plan is detected.
+"""
 
 import re
 from dataclasses import dataclass, field, replace
@@ -89,7 +93,11 @@ def check_topic_name(name: str, location: Location) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ColumnDefault:
-    """The value of a ``DEFAULT``: ``text`` is its JSON as the gateway takes it. ``avro_value`` is None if Avro cannot say it."""
+    """The value of a ``DEFAULT``.
+
+    ``text`` is its JSON as the gateway takes it. ``avro_value`` is the default in the Avro schema; None if Avro cannot express
+    it.
+    """
 
     text: str
     avro_value: Any = field(compare=False, repr=False)
@@ -97,11 +105,14 @@ class ColumnDefault:
 
 @dataclass(frozen=True, slots=True)
 class SqlColumn:
-    """A column of a table or view. ``type`` is spelled as DuckDB prints it, such as ``DECIMAL(12,2)``.
+    """A column of a table or view.
 
-    ``per_second`` is the unit in which a topic that is declared in Python stores a time. Times are rounded to
-    ``time_digits`` after the second. Records and stored rows may have it under one of its ``old_names``.
-    If it ``is_arrival_time``, its value is the broker's timestamp of the record, whatever the sender has written.
+    Attributes:
+        type: as DuckDB prints it, such as ``DECIMAL(12,2)``.
+        per_second: the units per second in which a topic that is declared in Python stores a time.
+        time_digits: times are rounded to this many digits after the second.
+        old_names: its names before renames, which records and stored rows may still have.
+        is_arrival_time: whether its value is the broker's timestamp of the record, whatever the sender has written.
     """
 
     name: str
@@ -141,16 +152,16 @@ class SqlTable:
         identity: events that agree in all these columns count once, unless one is null. Of a tuple of columns, the first that
             is not null counts.
         primary_key: a changing table has one row for each value of these columns.
-        version: of the records of a primary key, the greatest in these columns counts, and then the last in the log.
+        version: among the records of one primary key, the one with the greatest values here wins, and then the last in the log.
         deleted: a boolean column that says that the primary key has no row.
         source: a topic of another system, whose records are copied into this one.
         retention_ms: events or rows expire so long after their time; 0 keeps them.
         ignores_unknown_fields: whether producers drop undeclared fields, at any depth, instead of rejecting the row.
-        takes_time_of_receipt: whether the gateway gives it to an event without a time, instead of rejecting the event.
+        takes_time_of_receipt: whether the gateway gives the current time to an event without one, instead of rejecting it.
         ignores_conflicts: whether it drops an event with a known identity but other values, instead of refusing it.
         checks: a record that fails one is refused, unless it is a deletion.
         warnings: what its statement says, but fluvial does not do.
-        division: the deployed one, after `Catalog.with_division`.
+        division: how the deployment divides keys among tasks. `Catalog.with_division` sets it.
     """
 
     name: str
@@ -174,7 +185,7 @@ class SqlTable:
 
     @property
     def task_topic(self) -> str:
-        """The topic in whose partitions it is stored, and its views begin. Checkpoints have the offsets of this one."""
+        """The topic that workers read for the table, with one partition for each task. Checkpoints have its offsets."""
         return self.division.name_task_topic(self.topic)
 
     @property
@@ -194,7 +205,7 @@ class SqlTable:
 
     @property
     def sent_columns(self) -> tuple[SqlColumn, ...]:
-        """The columns whose values come from the sender. Only these tell a repetition from a conflict."""
+        """The columns whose values come from the sender. Only these are compared between events with the same identity."""
         return tuple(column for column in self.columns if not column.is_arrival_time)
 
     @property
@@ -209,7 +220,7 @@ class SqlTable:
 
     @property
     def version_beyond_key(self) -> tuple[str, ...]:
-        """The columns of the version that a tombstone lacks. It only has the columns of the primary key."""
+        """The ``version`` columns outside of the primary key. A tombstone lacks these, because it only has the primary key."""
         return tuple(name for name in self.version if name not in self.primary_key)
 
     @property
@@ -255,10 +266,11 @@ class View:
         retention_ms: rows leave its table so long after their time; 0 keeps them.
         order: the columns by which each partition of its table is sorted, with their directions.
         bucket: the span of time that a partition covers; None derives it.
-        renames: its table may have columns under old names, whose values frozen rows keep.
+        renames: the old names of its columns. Rows of expired events, which cannot be computed again, keep these values.
         zone: the time zone in which its readers take and show times by default.
         lag_ms: how long a change may wait for its next refresh; 0 refreshes it as often as possible. It is no part of any digest.
-        on_expiry: None if it must be exact without keeping expired events.
+        on_expiry: "freeze" lets expired events keep their matches in joins, and "keep" stores what the view needs of them.
+            With None, the view must be exact without either.
         functions: the Python functions that it may call. The planner sets them.
     """
 

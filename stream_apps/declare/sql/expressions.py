@@ -1,4 +1,8 @@
-"""Reads the expressions of ``CHECK`` and ``DEFAULT``, also as PostgreSQL prints them."""
+"""Reads the expressions of ``CHECK`` and ``DEFAULT``, also as PostgreSQL prints them.
+
+A check becomes a condition in DuckDB's dialect, and a default is evaluated once, to a constant. Outside state is whatever an
+expression could read besides its row: the clock, chance or the database. Named types are those of ``CREATE TYPE``.
+"""
 
 import base64
 import json
@@ -59,10 +63,10 @@ def find_outside_state(tokens: Sequence[Token], columns: Collection[str] = ()) -
 
 
 def read_check(tokens: Sequence[Token], columns: Sequence[SqlColumn], named_types: NamedTypes) -> TableCheck:
-    """Return the constraint with a condition.
+    """Return the ``CHECK`` constraint whose condition is ``tokens``.
 
     Raises:
-        PipelineError: it is invalid, or does not depend on its row alone.
+        PipelineError: the condition is invalid, or does not depend on its row alone.
     """
     location = tokens[0].location
     if word := find_outside_state(tokens, [column.name.lower() for column in columns]):

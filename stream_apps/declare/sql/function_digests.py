@@ -1,7 +1,10 @@
-"""The digest of a function that SQL calls. Plans contain it, so its form never changes.
+"""Computes the digest of a Python function that SQL calls. Stored plans contain it, so its form must never change.
 
 It covers the function's code and the constants and helpers that it uses, also in other modules of the same application.
 Libraries count only by name: their files differ between machines, and a function's ``version`` stands for them.
+
+A changed digest makes `fluvial apply` rebuild the views that call the function. It gets a suffix if the function uses classes,
+dicts or other objects whose definitions must be covered too.
 """
 
 import ast
@@ -43,13 +46,19 @@ class _ApplicationDescriber(FunctionDescriber):
         return self.describe(self._source), self._describe_value(implementation, self._source.__module__)
 
     def _list_decorators(self, node: ast.Lambda | ast.FunctionDef) -> list[ast.expr]:
-        """Leave out fluvial's own, so that it does not matter how it is imported, or where its version is defined."""
+        """Return the decorators except ``@fluvial.function``.
+
+        It must not matter how that one is imported, or where its version is defined.
+        """
         decorators = super()._list_decorators(node)
         names = (ast.unparse(one.func if isinstance(one, ast.Call) else one) for one in decorators)
         return [one for one, name in zip(decorators, names, strict=True) if name.rpartition(".")[2] != "function"]
 
     def _list_used_values(self, name: str, value: Any, code: list[ast.AST]) -> list[tuple[str, Any]]:
-        """Of one of its modules, follow the attributes that the code names."""
+        """Return the values that describe a variable.
+
+        For a module of the application, these are the attributes that ``code`` names.
+        """
         if not isinstance(value, ModuleType) or not self.is_own(value.__name__):
             return [(name, value)]
         parts = (part for statement in code for part in ast.walk(statement))
@@ -73,6 +82,7 @@ class _ApplicationDescriber(FunctionDescriber):
         return super()._describe_value(value, owner.__module__ if self.is_own(owner.__module__) else module)
 
     def is_own(self, module: str | None) -> bool:
+        """Return whether a module belongs to the application, and not to fluvial or a library."""
         if module == self._source.__module__:
             return True
         top_name = (module or "").partition(".")[0]

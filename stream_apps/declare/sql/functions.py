@@ -1,4 +1,7 @@
-"""Python functions that SQL can call.
+"""The decorator ``@fluvial.function``, which lets SQL call a Python function.
+
+Plans call a function by its stored name, ``__python_NAME_DIGEST``. The digest covers its code, so a changed function changes
+the plans, and its views are rebuilt. The deployment stores only an outline of each function: its names and types.
 
 @fluvial.function
 def anomaly_score(z: float) -> float:
@@ -129,10 +132,12 @@ def function(implementation: Callable[..., Any] | None = None, *, version: str =
 
 
 def as_functions(given: object) -> tuple[Function[..., Any], ...]:
-    """Return one function or several, each once. This fixes their digests, before a call can change a variable of theirs.
+    """Return one function or several as a tuple without repetitions.
+
+    This also computes their digests, before a call can change a variable that they use.
 
     Raises:
-        PipelineError: one lacks the decorator, or see `index_functions`.
+        PipelineError: one lacks the decorator, or two different ones have the same name.
     """
     functions: Iterable[Any] = given if isinstance(given, list | tuple) else [given]
     for declared in functions:

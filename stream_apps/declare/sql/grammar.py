@@ -1,4 +1,8 @@
-"""Asks DuckDB about its functions, types, texts and the syntax of queries."""
+"""Asks DuckDB what the parser of declarations must know: its functions, keywords, types, string literals and query syntax.
+
+Mistakes raise a `PipelineError` with their location in the file. If the text matches a habit, which is syntax of another SQL
+system, the hint says what to write instead.
+"""
 
 import json
 import re
@@ -25,7 +29,10 @@ _connecting = threading.Lock()
 
 
 def open_parser_cursor() -> Any:
-    """Return a cursor of a shared, empty database. Commands begin to open that in another thread."""
+    """Return a cursor of a shared, empty database.
+
+    It takes a lock, because commands open the database early in another thread.
+    """
     with _connecting:
         return _connect_once().cursor()
 
@@ -42,7 +49,7 @@ class BuiltIn(NamedTuple):
 
 @cache
 def list_built_ins() -> list[BuiltIn]:
-    """Return DuckDB's catalogue of functions. Each query of it builds all of it again."""
+    """Return DuckDB's functions. The list is cached, because DuckDB builds its whole catalogue for each query of it."""
     return load_or_compute(_query_built_ins, "built-in functions")
 
 

@@ -1,6 +1,7 @@
 """What users of Flink, PostgreSQL, MySQL, ksqlDB and RisingWave write out of habit, and what to write here.
 
-Each key is a pattern for tokens in upper case, with spaces between them. They only explain errors: valid SQL is never searched.
+Each table maps a regular expression to the hint of an error. The expression matches tokens in upper case, with spaces between
+them. Habits only explain errors: valid SQL is never searched.
 """
 
 import re

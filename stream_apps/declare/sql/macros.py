@@ -1,4 +1,8 @@
-"""Reads ``CREATE MACRO``, which DuckDB also calls ``CREATE FUNCTION``."""
+"""Reads ``CREATE MACRO``, which DuckDB also calls ``CREATE FUNCTION``.
+
+A macro has one or more forms, which are overloads with different numbers of arguments. The body of each is kept as a SELECT, so
+that DuckDB can check its syntax. Named types, those of ``CREATE TYPE``, are replaced by their definitions in parameters.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace

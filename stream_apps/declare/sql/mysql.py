@@ -1,4 +1,8 @@
-"""Reads what only MySQL and MariaDB write in ``CREATE TABLE``: their types, indexes, attributes and table options."""
+"""Reads what only MySQL and MariaDB write in ``CREATE TABLE``: their types, indexes, attributes and table options.
+
+This lets users declare tables with the output of ``mysqldump``. Most of it has no effect, and is skipped. What deserves a warning
+later, such as AUTO_INCREMENT or a collation, is noted in the draft of the table or column.
+"""
 
 import re
 
@@ -54,7 +58,7 @@ def accept_index(cursor: Cursor, table: TableDraft) -> bool:
 
 
 def _is_at_index(cursor: Cursor, table: TableDraft) -> bool:
-    """A column can have the name of these keywords, as in ``key VARCHAR(10)`` or ``index STRUCT(id INT)``."""
+    """Return whether an index comes next, and not a column named like one, as in ``key VARCHAR(10)``."""
     if not cursor.is_at("KEY", "INDEX", "UNIQUE", "FULLTEXT", "SPATIAL") or cursor.is_at("UNIQUE ("):
         return False
     second, third, fourth = (cursor.peek(distance) for distance in (1, 2, 3))

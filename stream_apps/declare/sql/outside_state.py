@@ -1,4 +1,4 @@
-"""Which of DuckDB's functions depend on more than their arguments. Neither views nor constraints can call them."""
+"""Finds out which of DuckDB's functions depend on more than their arguments. Neither views nor constraints can call them."""
 
 import re
 from functools import cache

@@ -58,7 +58,8 @@ class _Unpickler(pickle.Unpickler):
 def load_or_compute[T](compute: Callable[[], T], inputs: object, shared: Sequence[object] = ()) -> T:
     """Return the result of a function that depends only on some inputs, from the cache if it is there.
 
-    The inputs consist of dataclasses, sequences and plain values. Errors are not kept.
+    The inputs consist of dataclasses, sequences and plain values. Objects in ``shared`` are stored as their index in that
+    list, and so are taken from the caller's list when the result is loaded. Errors are not cached.
     """
     if own_process.started_ns is None or (code_digest := _digest_code(own_process.started_ns)) is None:
         return compute()
@@ -87,7 +88,7 @@ def _store(path: Path, result: object, shared: Sequence[object]) -> None:
 
 @cache
 def _remove_oldest_files(folder: Path) -> None:
-    """Once in each process is enough."""
+    """Delete all but the newest `MAX_FILES` files. It runs only once in each process."""
     for path in sorted(folder.iterdir(), key=os.path.getmtime)[:-MAX_FILES]:
         path.unlink(missing_ok=True)
 
@@ -105,7 +106,10 @@ def _describe(value: object) -> object:
 
 @cache
 def _digest_code(started_ns: int) -> bytes | None:
-    """Return None if a file has changed since the start of the process, which may have loaded its old code."""
+    """Return a digest of fluvial's source files and the versions of Python and DuckDB.
+
+    Return None if a file has changed since the start of the process, which may have loaded its old code.
+    """
     digest = hashlib.sha256(f"{sys.version} {__version__} {duckdb.__version__}".encode())
     for path in list_source_files():
         try:

@@ -8,7 +8,7 @@ from fluvial.stream_apps.declare.sql.definitions import LocatedError, Location
 
 
 class SeveralProblemsError(PipelineError):
-    """Its message has a line for each of ``problems``, with the place and the fix."""
+    """Several mistakes as one error. Its message has a line for each of ``problems``, with the place and the fix."""
 
     def __init__(self, problems: Sequence[PipelineError]) -> None:
         super().__init__("\n".join(map(str, problems)), hint=f"correct these {len(problems)} problems")

@@ -1,4 +1,7 @@
-"""The option ``renamed_from = {'celsius': 'degrees'}``, with which a column of a table or view keeps its values."""
+"""The option ``renamed_from = {'celsius': 'degrees'}``, with which a renamed column of a table or view keeps its values.
+
+It maps the new name to the old ones. This module reads and checks the option, and guesses and prints it for hints.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from difflib import SequenceMatcher

@@ -1,4 +1,8 @@
-"""A table as its statements have described it so far. Types and expressions are still tokens, because types may follow."""
+"""Drafts: a table and its columns as the statements of a file have described them so far.
+
+The parser fills them, and `constraints.TableResolver` turns them into a `SqlTable` at the end of the file. Until then, types and
+expressions are tokens, because a ``CREATE TYPE`` may follow the table that uses it.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -38,8 +42,8 @@ class TableDraft:
 
     Attributes:
         primary_keys: the names in each ``PRIMARY KEY``. Only one is valid.
-        unclear_names: the words of its parts that were refused, in lower case. Mentioning one is no further mistake.
-        is_partial: its primary key or an option was refused, so what the others lack is no mistake.
+        unclear_names: the words in its refused columns and constraints, in lower case. A mention of one is not reported again.
+        is_partial: whether its primary key or an option was refused. Conflicts between the options are then not reported.
         ignored_collation: the first of its collations by which MySQL would compare texts differently.
     """
 

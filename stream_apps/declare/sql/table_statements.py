@@ -1,4 +1,8 @@
-"""Reads the statements that describe tables: ``CREATE TABLE``, and the others that ``pg_dump --schema-only`` writes around it."""
+"""Reads the statements that describe tables: ``CREATE TABLE``, and the others that ``pg_dump --schema-only`` writes around it.
+
+``CREATE TYPE``, ``CREATE INDEX`` and ``ALTER TABLE`` add types and constraints, and statements of administration are skipped.
+Each table is collected as a draft, whose types and expressions are still tokens, until the whole text has been read.
+"""
 
 import re
 
@@ -42,7 +46,7 @@ class TableStatements:
         return self._types
 
     def read_next(self) -> bool:
-        """Read the next statement if it is one of these, and return whether it was.
+        """Read the next statement if it is about tables or types, or has no effect. Return whether it was read.
 
         Raises:
             PipelineError: it is invalid.
@@ -71,7 +75,7 @@ class TableStatements:
         return [finish_table(self._cursor, draft, self._types) for draft in self._drafts]
 
     def expand_types(self, sql: str) -> str:
-        """Return a query that does not need the names of the types."""
+        """Return a query in which the names of ``CREATE TYPE`` are replaced by their definitions."""
         return expand_named_types(sql, self._types)
 
     def _preview(self) -> str:
@@ -114,7 +118,7 @@ class TableStatements:
         cursor.expect(";", "end the statement before this with a semicolon")
 
     def _read_index(self) -> None:
-        """An index of a table changes no result, unless it is unique."""
+        """Read ``CREATE INDEX``. It has no effect, but a unique index is noted as a constraint that is not enforced."""
         cursor = self._cursor
         start = cursor.peek()
         unique = cursor.peek(1) if cursor.peek(1).word == "UNIQUE" else None

@@ -1,4 +1,9 @@
-"""Reads ``CREATE TABLE``, and checks its options against its columns."""
+"""Reads ``CREATE TABLE``, and checks its options against its columns.
+
+`read_table` fills a draft, in which types and expressions are still tokens. At the end of the file, `finish_table` turns the
+draft into a `SqlTable`. A table with a primary key is a changing table, and any other is a table of events. An external table is
+copied from its source, a topic of another system. Change data are the records of Debezium.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -242,7 +247,10 @@ def _read_source(table: SqlTable, draft: TableDraft, problems: Problems) -> Exte
 
 
 def _add_old_paths(source: External, table: SqlTable) -> External:
-    """A new copy must find a renamed column in the old records of its source, unless the options say where it is."""
+    """Return a source that also looks for renamed columns under their old names, unless the options say where they are.
+
+    When the topic is copied again, its old records still have the old names.
+    """
     mapped_names = {*source.fields, *source.constants}
     aliases = {one.name: one.old_names for one in table.columns if one.old_names and one.name not in mapped_names}
     return replace(source, aliases={**aliases, **source.aliases}) if aliases else source

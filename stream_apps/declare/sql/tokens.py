@@ -189,7 +189,7 @@ class Cursor:
     def recover(self, *phrases: str) -> Iterator[list[Token]]:
         """If a block raises a `PipelineError`, add that to ``problems``, and go on at one of the phrases or a semicolon.
 
-        The list then gets all tokens from the start of the block.
+        The yielded list then gets the skipped tokens, from the start of the block.
         """
         start = self._index
         skipped: list[Token] = []

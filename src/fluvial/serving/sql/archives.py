@@ -1,4 +1,9 @@
-"""Archived results and events in SQL. The statistics of row groups decide which are read; DuckDB opens no file itself."""
+"""Lets SQL statements read archives: the Parquet files to which `fluvial archive` copies events and the results of views.
+
+A `Source` is a table of SQL, and its `TableScan` reads the rows that a statement demands. The statistics of each row group decide
+whether it can match the statement's conditions on key and time. The files are read here; DuckDB opens none itself. A ``prefix``
+restricts the caller to rows whose key begins with it.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,7 +26,7 @@ from fluvial.serving.sql.series import has_prefix
 from fluvial.serving.sql.sources import BATCH_ROWS, Advance, Permissions, Source, TableScan
 from fluvial.stream_apps.declare.topics import Topic
 
-# The estimate is based on at most so many files.
+# The estimate of a scan's rows is based on at most this many files.
 SAMPLED_FILES = 16
 _ERROR = "decode_error"
 _TYPES = {"text": pa.string(), "integer": pa.int64(), "number": pa.float64(), "boolean": pa.bool_()}
@@ -33,7 +38,10 @@ class NotArchivedError(ArchiveError):
 
 
 def may_be_archived(location: str, topic: str) -> bool:
-    """Return whether an archive has a folder of a topic, or cannot tell. Reading the table then reports why."""
+    """Return whether an archive has a folder for a topic.
+
+    If the archive cannot be listed, return True, so that reading the table reports the reason.
+    """
     from fluvial.base.archive.locations import storage_at
 
     try:
@@ -44,7 +52,10 @@ def may_be_archived(location: str, topic: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ArchiveFiles:
-    """The files of a topic at a path or URL. ``content`` is what they must contain, ``command`` what writes such files."""
+    """The files of a topic at a path or URL.
+
+    ``content`` is what they must contain, "events" or "results". ``command`` writes such files, and is named in hints.
+    """
 
     location: str
     topic: str
@@ -53,7 +64,7 @@ class ArchiveFiles:
 
 
 class ArchivedEvents(Source):
-    """The decoded events of a topic as the log had them, including duplicates, with their place in it."""
+    """The decoded events of a topic as Kafka had them, including duplicates, with their partition, offset and timestamp."""
 
     def __init__(self, location: str, name: str, topic: Topic, avro: Mapping[str, Any]) -> None:
         from fluvial.base.archive.events import column_name  # loads the decoder
@@ -94,7 +105,7 @@ def _event_type(avro: Any) -> pa.DataType | None:
 
 
 class ArchiveScan(TableScan):
-    """Reads the columns of ``schema``. ``in_files`` has their names in the files, where these differ."""
+    """Reads the columns of ``schema`` from an archive. ``in_files`` maps a column to its name in the files, if that differs."""
 
     def __init__(
         self,
@@ -192,7 +203,10 @@ class ArchiveScan(TableScan):
 
 
 class NewestGenerationScan(ArchiveScan):
-    """Reads only the newest generation of a view. It replaces all earlier rows, which may have had other keys and columns."""
+    """Reads only the archived rows of a view that have the newest generation.
+
+    A rebuild raises the generation and replaces all earlier rows, which may have had other keys and columns.
+    """
 
     def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
         """Yield the rows, file after file."""
@@ -211,7 +225,7 @@ class NewestGenerationScan(ArchiveScan):
 
 
 def _as_ms(raw: int, kind: pa.DataType) -> int:
-    """Return a stored date or time as conditions have it."""
+    """Return a date or time from Parquet's statistics as epoch ms, within the range that conditions use."""
     time_ms = raw * DAY_MS if kind == pa.date32() else raw // (1_000 if kind.unit == "us" else 1)
     return min(max(time_ms, MIN_MS), MAX_MS - 1)
 

@@ -1,7 +1,10 @@
-"""Conditions on keys and time, as alternatives of simple tests.
+"""Conditions on the key and the time of a table's rows, by which scans decide what to read.
 
-A condition only selects what is read: DuckDB applies the statement's own conditions again. So it may be true for more rows than
-these, but never for fewer. Whatever cannot be expressed is `ALWAYS`.
+`fluvial.serving.sql.demands` derives them from a statement's plan. A `Condition` is a tuple of alternatives, joined by OR; each
+alternative is a time range and some tests of key columns, joined by AND. The empty tuple matches no row.
+
+DuckDB applies the statement's own conditions again to the rows that are read. So a condition here may be true for more rows than
+the statement's, but never for fewer. Whatever cannot be expressed is `ALWAYS`.
 """
 
 import itertools

@@ -1,4 +1,14 @@
-"""Run statements: check, plan, estimate, and then read only what the plan needs."""
+"""Runs read-only SQL statements over views, tables and archives, for the API, commands and the library.
+
+DuckDB runs in a sandbox: a child process without access to files or the network. `Database` takes these steps:
+
+1. The sandbox parses the statement. The tables that it names are checked against the caller's permissions.
+2. The sandbox plans it over empty tables. The plan gives a `Demand` for each table: the columns and rows that are needed.
+3. Each table's `Source` plans a scan for its demand. The statement is refused if the scans would read too many rows.
+4. The sandbox runs the statement, and pulls batches from the scans, which run in this process.
+
+A lookup, which only selects a few rows of a view by key, needs no sandbox. A saved query is a view that is not materialized.
+"""
 
 import difflib
 import itertools
@@ -58,8 +68,9 @@ from fluvial.stream_apps.plan.views.built_in_macros import BUILT_IN_MACROS
 
 log = logging.getLogger(__name__)
 
-# Finding out what a statement must wait for can include the start of a process, which a short time limit does not allow.
+# The least time limit of `Database.list_results`. It may have to start a sandbox, for which a short limit would not suffice.
 MIN_LISTING_SECONDS = 30.0
+# How long the list of tables is cached.
 TABLES_SECONDS = 1.0
 # A table that is read more quickly shows no progress.
 QUIET_SECONDS = 1.0
@@ -167,7 +178,7 @@ class Database:
         self._stored = StoredTables(settings, catalog)
         self._saved = SavedDefinitions(catalog)
         self._replaced_macros = catalog.macros.keys() & BUILT_IN_MACROS.keys()
-        # By the name of a saved query and the columns of its tables.
+        # The columns of each saved query, by its name and the columns of the tables that it reads.
         self._saved_schemas: dict[tuple[str, tuple[pa.Schema, ...]], pa.Schema] = {}
         self._deployment = (settings, catalog)
         self._tables: tuple[float, Mapping[str, QueryableTable]] = (-math.inf, {})
@@ -284,7 +295,7 @@ class Database:
         """Return the rows of a statement, at most ``max_rows``, and their zone. They count against its memory limit."""
         try:
             return self._collect_once(statement, options, max_rows)
-        except LostFileError:  # an erasure does not wait for short statements, but a newer checkpoint has other files
+        except LostFileError:  # an erasure may delete files under a short statement; a retry reads their replacements
             return self._collect_once(statement, options, max_rows)
         except DroppedColumnError:
             if self._session is not None:
@@ -353,6 +364,7 @@ class Database:
     def _plan(
         self, sandbox: Sandbox, statement: str, options: Options, deadline: Deadline
     ) -> tuple[dict[str, Source], dict[str, Demand], str]:
+        """Check and plan a statement. Return the source and the demand of each table, and the statement's time zone."""
         parse: Parse = partial(sandbox.parse, deadline=deadline)
         references = find_references(statement, parse(statement), self._saved.table_macros)
         listed = self._describe_saved(options.permissions) if references.lists_tables else ()
@@ -406,7 +418,7 @@ class Database:
 
     def _readable(self, permissions: Permissions) -> dict[str, QueryableTable]:
         if time.monotonic() >= self._tables[0]:
-            # Statements that were written before tables were stored must keep their meaning.
+            # Cassandra tables and archives hide declared tables of the same name, so that older statements keep their meaning.
             existing = self._stored.tables | self._find_tables()
             # A view that is no longer materialized may have left its table.
             current = {name: table for name, table in existing.items() if name not in self._saved.view_names}
@@ -439,7 +451,8 @@ class _Reader:
             name: sources[name].scan(demand, options.permissions, lambda _: deadline.check())
             for name, demand in demands.items()
         }
-        # How much of these is read depends on their rows. A view or a sort may need all of them for its first row.
+        # The scans that a LIMIT ends, so that their size cannot be estimated. A source with a `view` or a sort does not count,
+        # because it may need all rows before its first.
         self._open_ended = {
             name
             for name, demand in demands.items()
@@ -559,7 +572,7 @@ def _create_table(name: str, source: Source) -> str:
 
 
 def _select_rows(source: Source, scan: TableScan, registered: str) -> str | None:
-    """Return the query that makes a table of the rows that are read for it; None if they need none."""
+    """Return the SELECT that turns the rows of a scan, named ``registered``, into the table; None if they need no change."""
     select = source.view and source.view.format(rows=quote_name(registered))
     if not source.sql_types:
         return select
@@ -575,7 +588,7 @@ def _rounded(number: float, rounding: Any) -> int:
 
 
 def _describe_columns(source: Source) -> pa.Schema:
-    """In Arrow, a ``HUGEINT`` cannot be told from a ``DECIMAL(38, 0)``."""
+    """Return the schema of a source with ``HUGEINT`` columns as int64. Arrow would show them as ``DECIMAL(38, 0)``."""
     huge_columns = {name for name, kind in source.sql_types.items() if kind in ("HUGEINT", "UHUGEINT")}
     return pa.schema(
         column.with_type(pa.int64()) if column.name in huge_columns else column for column in source.schema

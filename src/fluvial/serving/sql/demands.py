@@ -2,6 +2,9 @@
 
 The optimizer has folded constants and moved conditions through subqueries and joins to the scans, as far as that keeps the
 result. So the result is the same if a table has only the rows that pass the conditions at one of its scans.
+
+The answer for each table is a `Demand`, from which its scan decides what to read. Only conditions on the table's key and time are
+translated. The slack is a margin by which a time range is widened if the statement compares local dates or times.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -139,7 +142,10 @@ def _demand(scan: Node, parents: Sequence[Node], table: Indexed) -> Demand:
 
 
 def _shows_order(operator: Node) -> bool:
-    """Return whether the order of an operator's input can matter. An empty one stands for the result."""
+    """Return whether the order of an operator's input can affect the result.
+
+    An empty ``operator`` means that the rows go straight into the result.
+    """
     kind = operator.get("type", "")
     if kind == "LOGICAL_AGGREGATE_AND_GROUP_BY":
         return any(call["qname"]["path"][-1] in _ORDERED_AGGREGATES for call in operator["expressions"])
@@ -216,7 +222,7 @@ class _Translator:
         return days + _TRUNCATED_DAYS[unit] if days is not None and unit in _TRUNCATED_DAYS else None
 
     def _compare(self, column: str, operator: str, constants: Sequence[Node]) -> Condition:
-        """Return the condition that a column compares so with one of some constants."""
+        """Return the condition ``column operator constant``, which holds if it is true for one of the ``constants``."""
         if any(constant["is_null"] for constant in constants):
             return ALWAYS
         if column == self.table.time:
@@ -229,7 +235,7 @@ class _Translator:
 
 
 def _key_value(kind: Node, value: Any) -> Any:
-    """Return a constant as keys have it; None if they cannot be compared with it."""
+    """Return a constant of the plan as the Python value of a key column; None if keys cannot be compared with it."""
     if kind["id"] == "UUID":
         # DuckDB flips the first bit, so that the order of the numbers is that of the texts.
         return str(UUID(int=(value["upper"] + (1 << 63)) << 64 | value["lower"]))

@@ -1,4 +1,4 @@
-"""Errors of statements. All are a `fluvial.base.query.QueryError`."""
+"""The errors of SQL statements. All derive from `fluvial.base.query.QueryError`."""
 
 from fluvial.base.query.plan import QueryError, QueryTooLargeError
 

@@ -1,4 +1,8 @@
-"""Python functions in statements. The sandbox never gets their code: it sends the arguments to the process that has loaded it."""
+"""Runs the user's Python functions for SQL statements.
+
+DuckDB runs in a sandbox, a child process that never gets their code. It sends the arguments of each call to this process, which
+has loaded the functions, and gets the results back.
+"""
 
 from collections.abc import Collection
 from typing import Any
@@ -33,7 +37,10 @@ def answer_call(function: Function[..., Any], arguments: pa.Table) -> pa.Array |
 
 
 def refuse_calls(names: Collection[str], missing: Collection[Function[..., Any]]) -> None:
-    """Raise a `StatementError` if one of some names in lower case is a function that the sandbox has not got."""
+    """Raise a `StatementError` if a statement calls one of the ``missing`` functions, which this process cannot run.
+
+    ``names`` are the functions that the statement calls, in lower case.
+    """
     for function in missing:
         if function.name.lower() in names:
             if isinstance(function, MissingFunction):

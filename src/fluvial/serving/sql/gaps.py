@@ -1,4 +1,8 @@
-"""``fill_gaps`` in SQL: a row for every window of every series. `fluvial.base.query.fill` defines their values."""
+"""The SQL table function ``fill_gaps``, which gives a view a row for every window of every series.
+
+A series is the rows with one key. This module finds the series and time ranges that a statement needs, and reads their stored
+rows from Cassandra. `fluvial.base.query.fill` computes the values of the added rows.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -61,6 +65,8 @@ class FilledView(Source):
 
 
 class _FilledScan(TableScan):
+    """Reads and fills some series. Those with the same time range share a query."""
+
     def __init__(self, source: FilledView, demand: Demand, series: DistinctSeries) -> None:
         self._source = source
         self._series = series

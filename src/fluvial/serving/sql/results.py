@@ -1,4 +1,11 @@
-"""Cassandra tables in SQL: from a demand to the partitions that have its rows."""
+"""Lets SQL statements read Cassandra tables: finds the partitions that have the demanded rows, and reads them.
+
+A `Demand` has the columns and the conditions of a statement. A series is the rows with one key. It has a partition for each time
+bucket, such as a day. The catalogue is a Cassandra table that lists all series with their first and last hour, in several shards.
+If a statement names its keys and covers few buckets, the catalogue is not read.
+
+Cells are the values as Cassandra stores them. A ``prefix`` restricts the caller to keys that begin with it.
+"""
 
 from collections.abc import Iterator, Sequence
 from datetime import date
@@ -26,7 +33,7 @@ SAMPLED_SERIES = 2_000
 SAMPLED_PARTITIONS = 32
 # Reading an empty partition takes about as long as reading this number of rows.
 ROWS_PER_EMPTY_PARTITION = 10
-# Partitions are assumed to be no larger. A statement that could exceed its limit with such ones gets an estimate.
+# The assumed maximum size of a partition. Rows are only counted in a sample if a statement could exceed its limit at this size.
 MAX_PARTITION_ROWS = 100_000
 
 
@@ -37,7 +44,7 @@ def table_schema(table: QueryTable) -> pa.Schema:
 
 
 class ResultSource(Source):
-    """A plain table in Cassandra, such as ``alerts``. `ViewTable` extends it."""
+    """A plain table in Cassandra, such as ``alerts``. The subclass `ViewTable` overrides the methods that differ for views."""
 
     def __init__(self, store: Store, table: QueryTable) -> None:
         self.store = store
@@ -64,7 +71,7 @@ class ResultSource(Source):
 
 
 class _Reads:
-    """The partitions of some series: of each, ``counts`` buckets from the bucket number ``first``."""
+    """The partitions to read for some series. Series i has ``counts[i]`` consecutive buckets, from the number ``first[i]``."""
 
     def __init__(self, source: ResultSource, series: DistinctSeries) -> None:
         self._table = table = source.table
@@ -80,7 +87,7 @@ class _Reads:
         self.total = int(self.counts.sum())
 
     def sample(self) -> list[Partitions]:
-        """Return partitions that represent all; the same ones for the same series."""
+        """Return a random sample of the partitions. The same series always give the same sample."""
         ends = np.cumsum(self.counts)
         numbers = np.random.default_rng(0).choice(self.total, min(self.total, SAMPLED_PARTITIONS), replace=False)
         partitions = []
@@ -91,7 +98,7 @@ class _Reads:
         return partitions
 
     def grouped(self) -> Iterator[Partitions]:
-        """Yield all partitions, with those together that one request can read."""
+        """Yield all partitions, in groups that one request can read: equal in bucket, time range and all but one key column."""
         keys = self.series.key_tuples()
         distinct = [len(column.unique()) for column in self.series.keys.columns]
         varying = distinct.index(max(distinct)) if distinct else 0
@@ -133,7 +140,7 @@ class ResultScan(TableScan):
         self._filters_alerts = table.name == ALERTS and bool(permissions.prefix)
         self._prefix = "" if table.name == ALERTS else permissions.prefix
         self._entries: list[pa.Table] = []
-        # The reads on which estimates are based, and how many times as many there are.
+        # Estimates are based on the `_known` partitions. The whole scan has about `_scale` times as many.
         self._known, self._scale = self._first_reads()
         self.most_rows = self._scale * self._known.total * MAX_PARTITION_ROWS
 
@@ -164,6 +171,7 @@ class ResultScan(TableScan):
             yield batch
 
     def _first_reads(self) -> tuple[_Reads, int]:
+        """Return all partitions to read and 1; or those of one shard of a large catalogue, and the number of shards."""
         table, condition = self._table, self._demand.condition
         if (keys := listed_keys(condition, self._source.key)) is not None:
             reads = _Reads(self._source, listed_series(table, keys, condition, self._prefix))

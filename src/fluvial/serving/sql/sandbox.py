@@ -1,7 +1,10 @@
-"""DuckDB in a child process, which runs one statement at a time: `fluvial.serving.sql.sandbox_process`.
+"""Controls sandboxes: child processes in which DuckDB runs the statements of users, one at a time.
 
 DuckDB's own limits do not hold for everything: one huge list exceeds its memory limit, and is not interrupted. A process can be
 limited and killed. It also has no credentials, and its crash does not end a service.
+
+`fluvial.serving.sql.sandbox_process` is the child's program, and lists the messages. A statement is parsed, planned and run in
+three requests. While it runs, the child asks this process for the rows of tables and the results of Python functions.
 """
 
 import itertools
@@ -42,10 +45,10 @@ class Deadline:
         self._end = time.monotonic() + seconds
 
     def check(self) -> None:
-        """Check that the statement may continue, after waiting for its turn.
+        """Check that the statement may continue. It first waits if other scans must have their turn.
 
         Raises:
-            LimitError: it may not.
+            LimitError: it was cancelled, or its time is up.
         """
         SCAN_TURNS.give_way()
         if self._cancelled is not None and self._cancelled.is_set():
@@ -99,7 +102,13 @@ class Sandbox:
         read: ReadTable,
         deadline: Deadline,
     ) -> Iterator[pa.Table]:
-        """Yield the result of the planned statement in parts, at least one. ``read`` runs in this thread, once per scan."""
+        """Yield the result of the planned statement in parts, at least one.
+
+        Args:
+            schemas: the tables whose rows this process supplies, by name.
+            views: DDL of temporary views over these tables.
+            read: returns the batches of a table. It runs in this thread, once for each scan.
+        """
         self._send(("run", statement, {name: bytes(s.serialize()) for name, s in schemas.items()}, views, types))
         scans: dict[int, Iterator[pa.RecordBatch]] = {}
         # DuckDB needs about as long to prepare a statement as Cassandra for the rows of a chart, so the two overlap.

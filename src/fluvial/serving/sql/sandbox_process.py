@@ -1,5 +1,6 @@
 """The program of a sandbox: DuckDB without access to files, network, extensions or settings. See `fluvial.serving.sql.sandbox`.
 
+A sandbox is a child process that runs the SQL statements of users for its parent, which supplies the rows of all tables.
 It runs as a script and imports little of fluvial, so that it starts quickly. Messages are tuples that begin with their kind:
 
 | from the parent | answer |
@@ -144,7 +145,11 @@ def exit_with_parent(parent_id: int) -> None:
 
 
 def output_type(kind: str, types: str) -> str:
-    """Return the type in which a column is returned. Arrow has no 128-bit integers, which all sums of integers are."""
+    """Return the SQL type in which a column of the type ``kind`` is returned.
+
+    Arrow has no 128-bit integers, which all sums of integers are. Unless ``types`` is "exact", types that CSV and JSON lack
+    become text; with "plain", decimals that fit become doubles.
+    """
     if kind in ("HUGEINT", "UHUGEINT"):
         return "BIGINT"
     if types == "exact" or kind in _PLAIN:

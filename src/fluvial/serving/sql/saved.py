@@ -1,6 +1,7 @@
-"""The saved queries and macros of the declarations. A statement gets those that it uses, as DuckDB's own views and macros.
+"""Gives a SQL statement the declared saved queries and macros that it uses, as DuckDB's own views and macros.
 
-They pass the same checks as the statement, and read their tables with the permissions of its caller.
+A saved query is a ``CREATE VIEW`` without ``MATERIALIZED``. These definitions pass the same checks as the statement, and read
+their tables with the permissions of its caller. `References` are the tables and functions that some SQL names.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -25,11 +26,12 @@ class _Definition:
 
 
 class SavedDefinitions:
-    """All names are in lower case. It is thread-safe.
+    """The saved queries and macros of a catalog, each parsed at its first use. Names are in lower case. Thread-safe.
 
     Attributes:
-        view_names: those of the saved queries.
-        table_macros: those of the macros that stand in ``FROM``.
+        view_names: the names of the saved queries.
+        own_names: the names of the user's macros and Python functions, which hide built-in ones.
+        table_macros: the names of the macros that are called in ``FROM``.
     """
 
     def __init__(self, catalog: Catalog) -> None:
@@ -41,7 +43,7 @@ class SavedDefinitions:
         self.table_macros = frozenset(name for name, macro in self._macros.items() if macro.is_table)
 
     def list_tables(self, view_name: str, parse: Parse) -> set[str]:
-        """Return the tables that a saved query needs, also through others."""
+        """Return the tables that a saved query reads, directly or through other saved queries and macros."""
         definitions = self._collect([("view", view_name)], parse)
         references = _merge(definition.references for definition in definitions)
         return {*references.required_tables, *(call.table.lower() for call in references.filled)} - self.view_names
@@ -49,9 +51,9 @@ class SavedDefinitions:
     def include(
         self, references: References, listed: Iterable[str], readable: Collection[str], parse: Parse
     ) -> tuple[References, str]:
-        """Return what a statement names together with what it uses here, and the DDL of the latter.
+        """Return a statement's references merged with those of the definitions that it uses, and the DDL of these definitions.
 
-        It also gets the ``listed`` saved queries. ``readable`` are the tables that its caller may read.
+        The saved queries in ``listed`` are included too, for SHOW TABLES. ``readable`` are the tables that the caller may read.
         """
         unreadable = {
             name

@@ -1,4 +1,9 @@
-"""Find the series of a result table that a condition can select, and the table ``series``."""
+"""Finds the series of a Cassandra table that a condition can select, and provides the SQL table ``series``.
+
+A series is the rows with one key. The catalogue is a Cassandra table with an entry for each series: its key as comma-separated
+text, and the hours of its first and last rows. A total is a view without a key, and has one series. A ``prefix`` restricts the
+caller to series whose first key column, the id, begins with it.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -72,7 +77,7 @@ def series_filter(table: QueryTable, condition: Condition, prefix: str) -> Serie
 def listed_series(
     table: QueryTable, keys: Sequence[tuple[Any, ...]], condition: Condition, prefix: str
 ) -> DistinctSeries:
-    """Return the series of some keys that pass, without knowing whether they have rows."""
+    """Return those of the given keys that pass the condition, as series. The catalogue is not read, so they may have no rows."""
     columns = {name: pa.array([key[i] for key in keys], arrow_type(kind)) for i, (name, kind) in enumerate(table.key)}
     return _select(pa.table(columns), np.full(len(keys), MIN_MS), np.full(len(keys), MAX_MS), condition, prefix)
 
@@ -137,7 +142,8 @@ class SeriesList(Source):
 
     schema = SERIES_SCHEMA.insert(0, pa.field("table_name", pa.string()))
     key = ("table_name",)
-    # The two catalogues can have the same series. One with only null times has its first hour after its last.
+    # A keyspace can have two catalogues, which may list the same series. A series with only null times has its first hour after
+    # its last.
     view = """SELECT table_name, key,
         min(first_seen) FILTER (has_hours) AS first_seen, max(last_seen) FILTER (has_hours) AS last_seen
         FROM (SELECT *, (first_seen > last_seen) IS NOT TRUE AS has_hours FROM {rows}) GROUP BY ALL"""

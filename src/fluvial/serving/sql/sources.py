@@ -1,4 +1,8 @@
-"""The interface of the tables that statements can read, and those that are read as a whole."""
+"""The interface between SQL statements and the tables that they read.
+
+Each table is a `Source`. For a statement's `Demand`, the columns and rows that it needs, the source returns a `TableScan`, which
+estimates and yields the rows. `WholeTable` is the source of small tables that are loaded at once.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
@@ -36,10 +40,11 @@ class TableScan(ABC):
     """The planned reading of a table.
 
     Attributes:
-        most_rows: a number of rows that is known without reading any, and is not exceeded.
+        most_rows: an upper bound of its rows, which is known without reading any.
         is_estimated: whether its size is known beforehand. Otherwise its rows count against the limit as they are read.
         warnings: what the caller must know about the rows.
-        order_by: the items of an ``ORDER BY`` by which the statement must sort them first. Their source needs ``sql_types``.
+        order_by: the items of an ``ORDER BY`` that sorts the rows before the statement sees them. It only applies if the source
+            has ``sql_types``.
     """
 
     most_rows: float = 0
@@ -63,7 +68,7 @@ class Source(ABC):
         schema: its columns.
         key, time: the columns on which conditions reduce what is read.
         zone: the default time zone of statements that use its times, if it declares one.
-        view: if the rows that are read are not yet those of the table, a SELECT of these, from ``{rows}``.
+        view: a SELECT that turns the scanned rows, written as ``{rows}``, into the table's rows; None if they are the same.
         sql_types: the types of columns that are declared in SQL. Arrow does not have all of them.
         internal: further columns of the rows that are read, which only ``view`` sees.
     """

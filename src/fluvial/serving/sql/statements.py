@@ -1,7 +1,8 @@
-"""Check that a statement only reads, and find its tables.
+"""Checks that a SQL statement only reads, and finds the tables and functions that it names.
 
 The syntax tree is DuckDB's own, so that what is checked is what runs. This is the first of three guards, and the one with
-useful messages: `fluvial.serving.sql.demands` checks the plan, and the sandbox has no access to anything.
+useful messages: `fluvial.serving.sql.demands` checks the plan, and the sandbox, the process that runs DuckDB, has no
+access to anything. The module also turns DuckDB's errors into messages with a line and a column.
 """
 
 import re
@@ -49,12 +50,12 @@ class References:
 
     Attributes:
         tables: the names in its FROM clauses.
-        own_tables: those that need not exist: it defines them by WITH, or gives them to a macro.
+        own_tables: the names among ``tables`` that need not exist: the statement defines them by WITH, or passes them to a macro.
         filled: its calls of ``fill_gaps``.
         lists_tables: whether it uses SHOW TABLES or ``information_schema``.
         uses_windows: whether it calls one of `WINDOW_FUNCTIONS`.
         table_offsets: where the tables of its FROM clauses are named, for `find_position`.
-        functions: all that it calls.
+        functions: the names of all functions that it calls.
     """
 
     tables: frozenset[str]
@@ -86,7 +87,11 @@ def check_text(statement: str) -> None:
 
 
 def expand_series_calls(text: str, own_names: Collection[str], table_parameters: Collection[str] = ()) -> str:
-    """Return what `expand_series` does, but raise a `StatementError`."""
+    """Return SQL in which each call of one of the `SERIES_FUNCTIONS` is replaced by a subquery.
+
+    ``own_names`` are the user's macros and functions, which take precedence. ``table_parameters`` are the parameters if the text
+    is the body of a macro. Wrong arguments raise a `StatementError`.
+    """
     if not _SERIES_CALL.search(text):
         return text
     from fluvial.stream_apps.plan.views.time_series import expand_series  # loads DuckDB

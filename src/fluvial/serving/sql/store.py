@@ -1,4 +1,9 @@
-"""What SQL needs from Cassandra: the series of a table, and many of its partitions at once. All calls block."""
+"""Reads Cassandra for SQL statements: the series of a table, and many of its partitions at once. All calls block.
+
+A series is the rows with one key, and has a partition for each time bucket. The catalogue is a Cassandra table that lists the
+series with their first and last hour, in `SHARDS` parts. Cells are the values as Cassandra stores them; several keys of a view
+can have the same cells. A read block makes readers refuse a view, as while `fluvial apply` switches its rows.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -51,7 +56,7 @@ MAX_UNLISTED_PARTITIONS = 50_000
 _CATALOGUE_COLUMNS = (("series", "text"), ("first_seen", "timestamp"), ("last_seen", "timestamp"))
 _LAST_CHARACTER = "\U0010ffff"
 
-# See `BucketIndex.find_buckets`.
+# Returns the buckets between two dates that can have rows of a key, ascending; None if that is unknown.
 FindBuckets = Callable[[Sequence[Any], date, date], list[date] | None]
 
 
@@ -67,7 +72,7 @@ class SeriesFilter:
 class Partitions:
     """The same slice, ``begin`` ≤ time < ``end`` (epoch ms), of the partitions of some keys in one bucket.
 
-    The ``keys`` differ only in their part number ``varying``.
+    The ``keys`` differ only in the column with the index ``varying``, so one request with IN can read them.
     """
 
     keys: Sequence[tuple[Any, ...]]
@@ -97,7 +102,7 @@ class Store(Protocol):
         """Yield at least these series with `SERIES_SCHEMA`, some more than once, in `SHARDS` random parts or in one."""
 
     def count(self, table: QueryTable, partitions: Sequence[Partitions]) -> int:
-        """Return the number of rows in the partitions of the first keys."""
+        """Return the total number of rows in the partition of the first key of each group."""
 
     def read(self, reading: ScanOptions, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
         """Yield the rows of some partitions."""
@@ -109,10 +114,10 @@ class Store(Protocol):
         """Yield some cells of all rows of a view, and the share of the table that has been read with them."""
 
     def find_keys(self, table: QueryTable, cells: tuple[Any, ...]) -> Sequence[tuple[Any, ...]]:
-        """Return the names of all keys of a view that have some cells."""
+        """Return all keys of a view that are stored as these cells, in the form in which queries name them."""
 
     def open_bucket_index(self, table: QueryTable) -> FindBuckets:
-        """Return what reads a view's index of buckets, for one statement."""
+        """Return a function that finds the buckets in which a key of a view has rows. It is for one statement."""
 
     def require_readable(self, table: QueryTable) -> None:
         """Raise a `QueryError` if a view has a read block."""
@@ -146,12 +151,12 @@ class CassandraStore:
                 yield cells, share
 
     def find_keys(self, table: QueryTable, cells: tuple[Any, ...]) -> Sequence[tuple[Any, ...]]:
-        """Return the names of all keys of a view that have some cells."""
+        """Return all keys of a view that are stored as these cells, in the form in which queries name them."""
         assert isinstance(table, ViewQueryTable)
         return find_keys(self._session, table, cells, math.inf)
 
     def open_bucket_index(self, table: QueryTable) -> FindBuckets:
-        """Return what reads a view's index of buckets, for one statement."""
+        """Return a function that finds the buckets in which a key of a view has rows. It is for one statement."""
         return _answered(CATALOGUE)(BucketIndex(self._session, self._keyspace, table.name).find_buckets)
 
     def require_readable(self, table: QueryTable) -> None:
@@ -180,7 +185,7 @@ class CassandraStore:
             yield SERIES_SCHEMA.empty_table() if is_listed else self._unlisted_series(table)
 
     def count(self, table: QueryTable, partitions: Sequence[Partitions]) -> int:
-        """Return the number of rows in the partitions of the first keys."""
+        """Return the total number of rows in the partition of the first key of each group."""
         ranges = [_key_range(table, group, group.keys[:1]) for group in partitions]
         with _answered(table.name):
             counter = KeyRangeReader(self._session, CqlSelect(table, (), ["count(*)"], recovers=False))
@@ -218,7 +223,7 @@ class CassandraStore:
             varying = table.partition_columns[group.varying] if len(keys) > 1 else None
             return open_reader(varying).read(_key_range(table, group, keys))
 
-        # By the key column that the pages have, if any.
+        # The pages that are not decoded yet, by the index of the varying key column that they include, if any.
         waiting: dict[int | None, list[tuple[tuple[Any, ...], RawPage]]] = {}
         rows = size = 0
         previous = None
@@ -307,7 +312,10 @@ def _key_range(table: QueryTable, group: Partitions, keys: Sequence[tuple[Any, .
 def _decode(
     reading: ScanOptions, regular: Sequence[str], varying: int | None, pages: Sequence[tuple[tuple[Any, ...], RawPage]]
 ) -> pa.RecordBatch:
-    """Return the rows of some pages, each with a key. The parts of keys that a page lacks are the same in all its rows."""
+    """Return the rows of some pages, each given with the first key of its request.
+
+    ``regular`` are the columns that all pages have. Key columns that a page lacks are filled in from its key.
+    """
     table = reading.table
     kinds = table.cell_types
     names = [*regular, *([] if varying is None else [table.partition_columns[varying]])]

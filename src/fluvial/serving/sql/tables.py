@@ -1,4 +1,8 @@
-"""The tables of SQL: those in Cassandra, ``series``, the archives that the settings name, and stored tables."""
+"""Lists the tables that SQL statements can name, each with its source of rows and the permission that it needs.
+
+These are the Cassandra tables of views and alerts, ``series`` (their keys), the archives that the settings name
+(``archived_VIEW`` and ``events_TOPIC``), and the stored tables: those of ``CREATE TABLE``, whose rows workers keep in files.
+"""
 
 import re
 import threading
@@ -27,9 +31,12 @@ SERIES = "series"
 
 @dataclass(frozen=True, slots=True)
 class QueryableTable:
-    """A table, and the name under which an API key must include it; None if all may read their part of it.
+    """A table that statements can name.
 
-    ``is_listed`` returns whether lists of tables include it; blocking.
+    Attributes:
+        source: returns what reads its rows.
+        permission: the name that an API key must include; None if every caller may read its own part of the table.
+        is_listed: returns whether lists of tables include it; blocking.
     """
 
     source: Callable[[], Source]

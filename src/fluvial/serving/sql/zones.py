@@ -1,4 +1,4 @@
-"""The time zone of a statement. The rule is the same in all interfaces.
+"""Chooses the time zone of a SQL statement. The rule is the same in all interfaces.
 
 It is the zone that the caller names. Otherwise it is the option ``zone`` of the views whose times the statement uses, so that
 their local days have their own dates. Otherwise it is UTC.
@@ -51,7 +51,7 @@ def default_zone(tables: Mapping[str, Source], demands: Mapping[str, Demand], zo
     """Return the zone of a statement whose caller names none.
 
     ``SELECT window_start FROM meter_day`` has the zone of that view. In ``FROM meter_hour WHERE meter IN (SELECT meter FROM
-    meter_day)``, it only supplies keys, and the zone is UTC.
+    meter_day)``, that view only supplies keys, and the zone is UTC.
 
     Raises:
         StatementError: it uses the times of views in different zones; each choice would shift the dates of one of them.

@@ -1,4 +1,8 @@
-"""Replaces the pipelines, lookups and alert rules of declarations by SQL, Python functions and topics."""
+"""Replaces the pipelines, lookups and alert rules of declarations by SQL, Python functions and topics.
+
+A pipeline (a windowed view in Python) becomes a materialized view, a lookup (versioned master data) a table with a primary key,
+and an alert rule an alert view. The other modules of this package write the SQL, which is then parsed like a user's.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -20,7 +24,7 @@ from fluvial.stream_apps.declare.pipelines.translation.views import (
 from fluvial.stream_apps.declare.pipelines.windows import Latest
 from fluvial.stream_apps.declare.topics import POSTS, READINGS
 
-# The shipped results whose keys are fields of these events.
+# The topic behind each built-in view whose key consists of fields of its events. A `Silence` rule on the view reads that topic.
 _SHIPPED_EVENTS = {
     **dict.fromkeys(("sensor_minute", "sensor_hour", "site_day", "sensor_latest"), READINGS),
     **dict.fromkeys(("network_minute", "author_sessions"), POSTS),
@@ -65,6 +69,7 @@ def _parse(subject: str, statement: str) -> Declaration:
 
 
 def _merge_lookups(joined: Iterable[Lookup], listed: Iterable[Lookup]) -> Iterable[Lookup]:
+    """Return each lookup once, from those that pipelines have ``joined`` and those that declarations have ``listed``."""
     by_name: dict[str, Lookup] = {}
     for lookup in joined:
         if by_name.setdefault(lookup.name, lookup).key_type != lookup.key_type:
@@ -89,6 +94,7 @@ def _write_table(lookup: Lookup) -> str:
 
 
 def _find_watched(rule: AlertRule, sources: Sources, queries: Mapping[str, Query]) -> Watched:
+    """Return the key and the events of the pipeline or view that a rule watches. Refuse a rule that does not fit it."""
     if pipeline := sources.pipelines.get(rule.pipeline):
         query = queries[rule.pipeline]
         numbers = [name for name, field in query.rows.fields.items() if field.kind in NUMERIC_KINDS[:2]]

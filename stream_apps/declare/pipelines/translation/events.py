@@ -1,4 +1,10 @@
-"""The steps from a pipeline's source to the events that it aggregates: join, list, lookups, filter, fields and identity."""
+"""Writes the SQL that leads from a pipeline's source to the events that it aggregates.
+
+Each step is one ``WITH`` query of the pipeline's view. In this order, the steps join a second topic, explode a list, join
+lookups, filter, compute fields, drop invalid and repeated events, and assign sessions. A lookup is a table with versions of
+master data. The identity is the fields by which a repeated event is recognised. A `Relation` is the result so far, and its
+tiebreakers order events with equal times.
+"""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -29,7 +35,7 @@ _ACCEPTED_KINDS: dict[type, tuple[Kind, ...]] = {float: NUMERIC_KINDS, int: NUME
 
 
 def read_table(table: SqlTable) -> Relation:
-    """Return the events of a table with a time."""
+    """Return a table of events, which must have a time column, as the relation with which the steps begin."""
     assert table.time is not None
     fields = {column.name: Field.from_column(column) for column in table.columns}
     fields[table.time] = replace(fields[table.time], is_nullable=False, per_second=1_000)
@@ -42,8 +48,10 @@ class EventSelection:
 
     Attributes:
         events: the result of the steps so far.
-        lookups: the lookups that it joins, with the types of their keys.
-        inputs: the fields that each of its functions reads.
+        record_key: the column that is the Kafka record key of the source, if any.
+        lookups: the lookups that the pipeline joins, with the types of their keys.
+        functions: the wrappers through which the SQL calls the pipeline's Python functions.
+        inputs: the fields that each of these Python functions reads.
         conditions: the column with the result of each filter of an aggregate.
     """
 
@@ -59,7 +67,7 @@ class EventSelection:
         self._find(self.events.time, ("time", "integer"), "the event time")
 
     def join_sides(self, join: Join, right: Relation) -> None:
-        """Add the first match and the number of matches to each event, which is a left one."""
+        """Join the ``right`` topic: add the fields of the first match, and the number of matches, to each event."""
         left = self.events
         conditions = []
         for left_name, right_name in join.on:
@@ -160,7 +168,10 @@ class EventSelection:
         return fields
 
     def _drop_invalid(self) -> None:
-        """An event has no row without a key, and one value that is not finite would spoil the sums of its whole window."""
+        """Drop the events with a null key, time or ``value``, and those with an aggregated number that is not finite.
+
+        An event without a key belongs to no row, and one NaN or infinity would spoil the sums of its whole window.
+        """
         pipeline = self._pipeline
         required = [self._find(name, KEY_KINDS, "a key field") for name in pipeline.key]
         required += [self.events.fields[self.events.time]]
@@ -234,6 +245,7 @@ class EventSelection:
         self.events = replace(self.events, tiebreakers=(*choices, *self.events.tiebreakers))
 
     def _call(self, name: str, function: EventFunction, kind: str) -> str:
+        """Wrap a Python function of events, and return the SQL that calls it. ``kind`` is the Avro type of its result."""
         fields = {name: field for name, field in self.events.fields.items() if field.kind in SCALAR_KINDS}
         generated, self.inputs[function] = wrap_event_function(f"{self._pipeline.name}__{name}", function, kind, fields)
         self.functions.append(generated)
@@ -248,6 +260,7 @@ class EventSelection:
         self.events = self.events.add_step(f"{self._pipeline.name}__{step}", select, fields)
 
     def _find(self, name: str, kinds: tuple[Kind, ...], role: str) -> Field:
+        """Return a field of the events, or refuse the pipeline unless it has one of ``kinds``. ``role`` is for the message."""
         field = self.events.fields.get(name)
         if field is None:
             self._pipeline.refuse(

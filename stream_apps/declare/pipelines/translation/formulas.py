@@ -1,4 +1,9 @@
-"""The SQL of the aggregates that read only the events of their own window."""
+"""Writes the SQL of a pipeline's aggregates that read only the events of their own window.
+
+A rollup is a pipeline that reads the rows of another. Some results cannot be combined from those of smaller windows, such as
+means. The source then also provides states, such as a count and a sum, which the rollup merges. Aggregates that users define in
+Python collect their events in a list, and pass it to generated functions.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -37,8 +42,8 @@ class Call:
         name: the name of its column.
         function_name: what the names of its Python functions begin with.
         condition: a boolean column that selects its events, or "".
-        is_merging: whether its field is a column of the same class, so that it merges the states of that.
-        has_states: whether a rollup needs `Formula.states`.
+        is_merging: whether it reads a column that an aggregate of the same class has computed, and merges that one's states.
+        has_states: whether it must provide `Formula.states`, because a rollup merges them.
     """
 
     aggregate: Aggregate
@@ -56,7 +61,7 @@ class Call:
 
     @property
     def result_field(self) -> Field:
-        """Its column."""
+        """The column of its result, with the type."""
         if self.aggregate.result_type is FieldValue:
             return Field(quote(self.name), self.field.type, per_second=self.field.per_second)
         return Field(quote(self.name), _RESULT_TYPES[self.aggregate.result_type])
@@ -66,15 +71,15 @@ class Call:
         return quote(f"{self.name}__{suffix}")
 
     def read_state(self, suffix: str) -> str:
-        """Return a column with one of the `Formula.states` of its field."""
+        """Return the name of the source's column that has one of the `Formula.states` of the merged field."""
         return quote(f"{self.aggregate.field}__{suffix}")
 
     def guard(self, value: str) -> str:
-        """Return a value that is null in the events that it skips."""
+        """Return an expression that equals ``value``, but is null in the events that the aggregate's filter rejects."""
         return f"if({self.condition}, {value}, NULL)" if self.condition else value
 
     def filter(self, *conditions: str) -> str:
-        """Return a ``FILTER`` clause for further conditions. It also skips the events in which an input is null."""
+        """Return a ``FILTER`` clause with the aggregate's filter and ``conditions``. It also skips events with a null input."""
         fields = [self.events.fields[name] for name, _ in self.aggregate.list_input_fields()]
         parts = [self.condition, *(f"{one.column} IS NOT NULL" for one in fields if one.is_nullable), *conditions]
         return f" FILTER ({text})" if (text := " AND ".join(filter(None, dict.fromkeys(parts)))) else ""

@@ -1,4 +1,9 @@
-"""The functions through which a view calls the Python code of a pipeline: filters, computed fields and classes of aggregates."""
+"""Wraps the Python code of a pipeline as SQL functions, which its view calls with Arrow arrays.
+
+`wrap_event_function` wraps a filter or a computed field, which gets the events as numpy arrays. `AggregateRunner` wraps the
+methods of an `Aggregate` subclass. The stored name of each function has a digest of the user's code, so that a change of the code
+changes the view's plan.
+"""
 
 import dataclasses
 import json
@@ -32,7 +37,11 @@ _ARROW_TYPES = {"VARCHAR": pa.string(), "BIGINT": pa.int64(), "DOUBLE": pa.float
 
 
 class GeneratedFunction(Function[..., Any]):
-    """A function of whole Arrow arrays. Its digest covers ``declared``, an object of the user whose file has ``source``."""
+    """A SQL function whose ``implementation`` takes and returns whole Arrow arrays.
+
+    ``types`` are the SQL types of its parameters, and then of its result. Its digest covers ``declared``, the user's function or
+    aggregate. ``source`` is a function of the user, which gives the location for errors.
+    """
 
     def __init__(
         self, name: str, implementation: Callable[..., pa.Array], types: tuple[str, ...], declared: Any, source: Any
@@ -46,7 +55,7 @@ class GeneratedFunction(Function[..., Any]):
 
 
 class _MistakeError(Exception):
-    """A function would fail for any events."""
+    """The user's function has a mistake that does not depend on the values of the events."""
 
 
 class _Events:
@@ -84,9 +93,9 @@ class _Events:
 def wrap_event_function(
     name: str, function: EventFunction, kind: str, fields: Mapping[str, Field]
 ) -> tuple[GeneratedFunction, set[str]]:
-    """Return a function of these fields with a result of an Avro type, and the fields that it has read in a trial.
+    """Return a SQL function that calls ``function`` with ``fields``, and the fields that it has read in a trial on samples.
 
-    It gets all fields, because which ones it reads can depend on their values.
+    ``kind`` is the Avro type of the result. The function gets all fields, because which ones it reads can depend on their values.
 
     Raises:
         PipelineError: the trial shows a mistake.
@@ -183,7 +192,7 @@ class AggregateRunner:
 
 
 def _as_number(value: Any) -> Any:
-    """With numpy's numbers, a division by zero is no error."""
+    """Return a Python number as a numpy number, with which a division by zero is no error. Other values stay."""
     return {float: np.float64, int: np.int64}.get(type(value), lambda same: same)(value)
 
 

@@ -1,4 +1,8 @@
-"""The SQL of windows, and the check that each window of a rollup contains whole windows of its source."""
+"""Writes the SQL that groups a pipeline's events by key and window.
+
+It also checks the windows of a rollup, a pipeline that reads the rows of another: each of its (outer) windows must consist of
+whole (inner) windows of its source.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -17,7 +21,7 @@ _CHECKED_WINDOWS = 5_000
 
 @dataclass(frozen=True, slots=True)
 class Grouping:
-    """Groups events by key and window. The events of sessions have got their windows before.
+    """Groups events by key and window. For sessions, an earlier query must have added ``window_start`` and ``window_end``.
 
     Attributes:
         key: quoted columns.

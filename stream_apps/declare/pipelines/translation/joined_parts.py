@@ -1,4 +1,9 @@
-"""The SQL of the aggregates that need queries of their own, which the view joins by key and window: rankings and series."""
+"""Writes the SQL of a pipeline's aggregates that need ``WITH`` queries of their own.
+
+These are `Top`, which ranks items, and the aggregates of a series (the readings of a key in the order of time), which also need
+the readings before their window. The view joins their queries by key and window to ``totals``, the result of its main ``GROUP
+BY``. A `Call` is an aggregate in a pipeline, and a `Grouping` the pipeline's key and window.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -82,7 +87,7 @@ class _Series:
         self._where = f" WHERE {' AND '.join(conditions)}"
 
     def add_column(self, suffix: str, expression: str) -> str:
-        """Return the name of the column."""
+        """Add a ``WITH`` query that gives each reading a further column, and return the name of that column."""
         column = self.call.name_total(suffix)
         select = f"SELECT *, {expression} AS {column}\nFROM {self._readings.name}{self._where}"
         self._readings = self._readings.add_step(f"{self.call.function_name}__{suffix}", select)
@@ -134,6 +139,7 @@ def _write_surprise(series: _Series, surprise: Surprise) -> JoinedPart:
 
 
 def _write_held_mean(series: _Series, mean: TimeWeightedMean) -> JoinedPart:
+    """Return the column of a time-weighted mean: the sum of each value times how long it holds, divided by the covered time."""
     grouping = series.grouping
     area, covered, first_time, last_time, last_value = map(
         series.call.name_total, ("area", "covered", "first_time", "last_time", "last_value")

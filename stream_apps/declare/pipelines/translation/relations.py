@@ -1,4 +1,8 @@
-"""The events of a pipeline while they pass through the ``WITH`` queries of its view, and the types of their fields."""
+"""The building blocks of the SQL that is written for pipelines: relations, their fields, names and intervals.
+
+A pipeline's events pass through a chain of ``WITH`` queries, called steps. A `Relation` is the result of one step, and knows the
+steps before it. A `Field` knows its SQL type, and how to convert it to the plain type in which Python code gets it.
+"""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -100,7 +104,7 @@ class Field:
         return f"{self.column if self.kind == 'time' else f'epoch_ms({self.column})'}::TIMESTAMPTZ"
 
     def restore(self, plain_value: str) -> str:
-        """Return an expression of its own type for one of the `plain_type`."""
+        """Return an expression that converts a value of the `plain_type` back to the field's own type."""
         if self.type == "DATE":
             return f"DATE '1970-01-01' + {plain_value}::INTEGER"
         if self.kind == "time":
@@ -134,10 +138,10 @@ class Relation:
         return self.fields[self.time].instant
 
     def add_step(self, name: str, select: str, fields: Mapping[str, Field] | None = None) -> Relation:
-        """Return the result of a query over it, which has further or other fields."""
+        """Return the relation after a further ``WITH`` query. ``fields`` are those that the query adds or changes."""
         steps = {**self.steps, quote(name): select}
         return replace(self, name=quote(name), steps=steps, fields={**self.fields, **(fields or {})})
 
     def list_order(self, *columns: str) -> list[str]:
-        """Return what puts the values of some columns into one certain order of time."""
+        """Return the ``ORDER BY`` items that sort events by time, and break all ties that could affect ``columns``."""
         return list(dict.fromkeys([self.fields[self.time].column, *self.tiebreakers, *columns]))

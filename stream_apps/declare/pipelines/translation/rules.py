@@ -1,4 +1,9 @@
-"""Writes the alert view of a rule. It has a row for each alert that is firing."""
+"""Translates an `AlertRule` into an alert view, which has a row for each alert that is firing.
+
+A rule gives each final row of the watched view a score: its value, its rate of change or its z-score. Enough consecutive rows
+beyond a bound raise the alert, and enough rows within the bounds clear it. A `Silence` rule reads the events instead, and selects
+the keys whose newest event is too old.
+"""
 
 import hashlib
 import re
@@ -70,7 +75,7 @@ def _select_silent(
 def _list_steps(
     rule: AlertRule, condition: Threshold | RateOfChange | ZScore, key: tuple[str, ...], conditions: list[str]
 ) -> dict[str, str]:
-    """An alert is firing if the last change of its key has raised it."""
+    """Return the ``WITH`` queries of a rule by name. The last one has each key's latest change between raised and cleared."""
     column = quote(rule.column)
     where = " AND ".join(["final", f"{column} IS NOT NULL", *conditions, *_limit_time(rule, "window_start")])
     partition = f"PARTITION BY {', '.join(key)} " if key else ""

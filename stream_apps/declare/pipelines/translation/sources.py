@@ -1,4 +1,9 @@
-"""Finds all pipelines of some declarations, and the topics and tables that they read."""
+"""Finds all pipelines of some declarations, and the topics and tables that they read.
+
+A pipeline's source is a table of SQL, a `Topic`, or another pipeline, its upstream. A topic can be declared several times, by
+different pipelines. `Sources` merges these declarations, here called statements, finds the Avro schema, and derives the topic's
+table.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -63,13 +68,13 @@ class Sources:
             raise PipelineError(f"two pipelines are named {source.name}", hint="rename one")
 
     def find_upstream(self, pipeline: Pipeline) -> Pipeline | None:
-        """Return the pipeline whose rows one reads."""
+        """Return the pipeline whose rows ``pipeline`` reads; None if it reads events."""
         source = pipeline.source
         topic = source.result_topic if isinstance(source, Pipeline) else source
         return next((other for other in self.pipelines.values() if other.result_topic == topic), None)
 
     def find_table(self, reader: Pipeline, source: str | Topic) -> SqlTable:
-        """Return the table of events behind a pipeline's source, or a side of it."""
+        """Return the table of events for ``source``, which is the source of the pipeline ``reader`` or one side of its join."""
         name = source if isinstance(source, str) else source.name
         if table := self._sql_tables.get(name):
             if table.primary_key:
@@ -82,7 +87,7 @@ class Sources:
         return self.find_topic_table(name)
 
     def find_topic_table(self, name: str) -> SqlTable:
-        """Return the table of a topic, which then is among the ``topics``."""
+        """Return the table of a topic, and add the topic to ``topics``."""
         if name not in self.topics:
             topic, directory = self._combine_statements(name)
             self.schemas[name] = find_schema(topic.event, self._declarations, directory)
@@ -101,6 +106,10 @@ class Sources:
             yield from ((side, directory) for side in sides if isinstance(side, Topic) and side.name == name)
 
     def _combine_statements(self, name: str) -> tuple[Topic, Path | None]:
+        """Return the one declaration of a topic, and the directory of its schema.
+
+        Without a `Topic`, it is a built-in topic, or is derived from the pipelines that name it and its ``event``.
+        """
         if statements := list(self._list_statements(name)):
             return _merge_topics([inherit_identity(topic) for topic, _ in statements]), statements[0][1]
         readers = [one for one in self.pipelines.values() if one.source == name and one.event]
@@ -124,7 +133,10 @@ class Sources:
 
 
 def _merge_topics(statements: Sequence[Topic]) -> Topic:
-    """One declaration can add an external source or a retention, or say that producers do not keep to the key."""
+    """Merge the declarations of one topic, or raise a `PipelineError` if they contradict each other.
+
+    Any of them can add an external source or a retention, or say with ``key=None`` that producers do not keep to the key.
+    """
     merged = replace(
         statements[0],
         source=next((topic.source for topic in statements if topic.source), None),

@@ -1,4 +1,7 @@
-"""Writes the view of a pipeline.
+"""Writes the ``CREATE MATERIALIZED VIEW`` statement of a pipeline, from the parts that the other modules here provide.
+
+Steps are its ``WITH`` queries. A rollup is a pipeline that reads the rows of another, its upstream. To combine columns such as
+means, a rollup merges their states: hidden columns such as a count and a sum.
 
 Input:  Pipeline(ORDERS, key="store", window=Tumbling(HOUR), aggregates={"revenue": Sum("amount")}, table="store_hour")
 Output: CREATE MATERIALIZED VIEW store_hour WITH (key = 'store', …) AS
@@ -105,7 +108,10 @@ def _is_monthly(pipeline: Pipeline) -> bool:
 def write_query(
     sources: Sources, pipeline: Pipeline, merged: Collection[str] = (), readers: tuple[str, ...] = ()
 ) -> Query:
-    """Return the query of a pipeline, with the states of the ``merged`` columns. ``readers`` are the rollups that wait for it.
+    """Return the query of a pipeline.
+
+    It includes the states of the ``merged`` columns. ``readers`` are the rollups whose queries are being written around it, by
+    which a cycle is detected.
 
     Raises:
         PipelineError, SchemaError: it does not fit its source.
@@ -143,7 +149,7 @@ def _read_rows(sources: Sources, rollup: Pipeline, upstream: Pipeline, readers: 
     parts = [part for aggregate in rollup.named_aggregates.values() for part in aggregate.list_parts()]
     merged = {part.field for part in parts if can_merge(part, upstream.named_aggregates.get(part.field))}
     query = write_query(sources, upstream, merged, readers)
-    # The table of the source has no states, so a rollup that merges them computes its source itself.
+    # The upstream view has no columns with states, so a rollup that merges them includes the upstream's query in its own.
     rows = query.rows.add_step(f"{upstream.name}__rows", query.select) if merged else replace(query.rows, steps={})
     if isinstance(rollup.window, Latest):
         rows = rows.add_step(f"{rollup.name}__final", f"FROM {rows.name} WHERE final")

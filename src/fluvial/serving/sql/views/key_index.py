@@ -1,4 +1,9 @@
-"""The sorted keys of a view's saved files, in temporary files that are mapped into memory."""
+"""An index of a view's keys, with which `key_search` finds those that begin with a prefix.
+
+It is built from the view's saved rows: a compacted copy of its result topic in files. The tail is the newer records of that
+topic, which are in memory. Both consist of entries, each a version of a row or a tombstone for a deleted one. The keys of each
+file are sorted as text, and kept in a temporary file that is mapped into memory.
+"""
 
 import mmap
 import os
@@ -20,7 +25,7 @@ from fluvial.stream_apps.views.saved.turns import take_turn
 
 
 class Candidates(NamedTuple):
-    """Text forms of keys in order. Unless they are exact, some may have only deleted or expired rows."""
+    """Keys as text, in order. Unless ``is_exact``, some may have only deleted or expired rows."""
 
     keys: list[str]
     is_exact: bool
@@ -34,7 +39,7 @@ class _FileKeys(NamedTuple):
 class KeyIndex:
     """Has every key of a view, and perhaps some whose rows are deleted or expired. Thread-safe and blocking.
 
-    Each saved file has a list of its own. So none is larger than a file, and a new run only costs its own size.
+    Each saved file has a list of keys of its own. So no list is larger than a file, and only new files must be indexed.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -49,7 +54,7 @@ class KeyIndex:
         return sum(len(file.keys) for file in list(self._keys_by_file.values()))
 
     def list_keys(self, rows: CurrentRows, low: str, high: str, limit: int, check: Callable[[], None]) -> Candidates:
-        """Return the first text forms from ``low`` to before ``high``. ``check`` can end that with an exception.
+        """Return the first ``limit`` keys with ``low`` ≤ text < ``high``. ``check`` can end the call with an exception.
 
         Raises:
             StorageError: a file is not available, or the disk is full.
@@ -70,6 +75,7 @@ class KeyIndex:
         return Candidates(found[:limit].to_pylist(), not has_tombstones and not layout.retention_ms)
 
     def _update(self, files: SavedFiles, check: Callable[[], None]) -> list[_FileKeys]:
+        """Index the new files, forget those that are gone, and return the keys of each file."""
         with take_turn(self._lock, check):
             known = self._keys_by_file
             self._keys_by_file = {file.name: known[file.name] for file in files.files if file.name in known}

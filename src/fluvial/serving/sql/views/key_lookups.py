@@ -1,4 +1,8 @@
-"""Answers the statements of `querying.lookup_text` with the rows and the types that DuckDB would return."""
+"""Answers lookups, the statements that only select a few rows of a view by key, directly from Cassandra.
+
+`lookup_text` has parsed the statement into a `Shape` and its constants. The rows and types must be those that DuckDB would
+return. Wherever they might differ, the code raises `UnusualValueError`, and the caller gives the statement to DuckDB.
+"""
 
 import re
 import sys
@@ -144,7 +148,10 @@ class _SqlLookup:
         return plain_keys
 
     def _list_key_parts(self, name: str, comparison: ColumnCondition) -> list[str]:
-        """A number would make DuckDB cast a column of another type."""
+        """Return the constants that a key column is compared with, as text.
+
+        They must suit the column's type: with a number, DuckDB would cast a column that is not an integer.
+        """
         sql_type = self._layout.sql_types[name]
         constants = [self._constants[number] for number in comparison.constants]
         has_numbers = any(isinstance(constant, int) for constant in constants)
@@ -191,7 +198,7 @@ class _SqlLookup:
         return span
 
     def _select_times(self, times: PlainColumn) -> Sequence[int]:
-        """Return the rows within the bounds, of which a query only knows the milliseconds."""
+        """Return the indexes of the rows within the exact bounds. The query has only applied these to the millisecond."""
         unit = 1 if pa.types.is_timestamp(times.type) else 1000 * DAY_MS
         return [
             row
@@ -202,7 +209,7 @@ class _SqlLookup:
         ]
 
     def _choose_order(self) -> tuple[Order | None, list[str]]:
-        """Return the order of the query, and the columns by which the statement promises it."""
+        """Return the order in which to query (None: the view's own), and the columns by which the result must be sorted."""
         order = [(self._find_column(name), is_descending) for name, is_descending in self._shape.order]
         own_order = [(key.column, key.is_descending) for key in self._table.own_order]
         if order == own_order[: len(order)]:
@@ -212,7 +219,11 @@ class _SqlLookup:
         raise UnusualValueError
 
     def _check_order(self, columns: Sequence[PlainColumn], rows: Sequence[int], limit: int) -> Sequence[int]:
-        """Return the rows in their exact order. Dialects differ about nulls, and pages must agree about equal rows."""
+        """Return the indexes of the rows in their exact order.
+
+        DuckDB must answer if a sorted column has nulls, about which dialects differ, or if the limit cuts between equal rows,
+        about which pages must agree.
+        """
         if self._shape.order and any(None in column.values for column in columns):
             raise UnusualValueError
         if 0 < limit < len(rows) and all(_are_close(column, rows[limit - 1], rows[limit]) for column in columns):
@@ -222,7 +233,7 @@ class _SqlLookup:
         return rows
 
     def _convert(self, column: PlainColumn, types: Types) -> PlainColumn:
-        """See `fluvial.serving.sql.sandbox_process.output_type`."""
+        """Return a column in the type that DuckDB would return, as `sandbox_process.output_type` defines it."""
         sql_type = self._layout.sql_types[column.name]
         if sql_type == _ZONED:
             return column._replace(type=pa.timestamp("us", self._zone))
@@ -240,7 +251,7 @@ class _SqlLookup:
 
 
 def _are_close(column: PlainColumn, row: int, other_row: int) -> bool:
-    """Cassandra orders times by their milliseconds."""
+    """Return whether two rows are equal in a column as Cassandra sorts it, which compares times by their milliseconds."""
     value = column.values[row]
     other = column.values[other_row]
     if pa.types.is_timestamp(column.type) and None not in (value, other):

@@ -1,6 +1,8 @@
-"""Searches for a prefix among the keys of a view that the catalogue of series lacks. All functions block.
+"""Finds the keys of a view that begin with a prefix, if the catalogue of series does not list that view. All functions block.
 
-The keys come in the order of their text forms, wherever they are found. So any page can follow any other.
+The catalogue is a Cassandra table with the keys of views. Without it, the keys of a small view are scanned in Cassandra. A large
+view is searched in an index of its saved rows, a copy of its rows in files. Either way, the keys come in the order of their text
+forms, so any page of results can follow any other.
 """
 
 import heapq
@@ -26,15 +28,18 @@ from fluvial.serving.sql.views.workloads import ScanSize
 if TYPE_CHECKING:
     from fluvial.serving.sql.views.view_reader import ViewReader
 
-# Cassandra lists so many about as quickly as Kafka and the storage say what is new.
+# Cassandra lists this many keys in about the time that it takes to bring the saved rows up to date.
 FEW_KEYS = 2_000
-# Arrow prints these as Python prints the driver's values, or almost.
+# The types of key columns that the index supports: Arrow prints them (almost) as Python prints the driver's values.
 _INDEXED_TYPES = frozenset({"text", "tinyint", "smallint", "int", "bigint", "date", "uuid", "boolean"})
 
 
 @dataclass(frozen=True, slots=True)
 class KeySearch:
-    """At most ``limit`` keys with a prefix, and ``after`` one. ``check`` is called often, and can end it with an exception."""
+    """A search for at most ``limit`` keys that begin with ``prefix`` and sort after ``after``.
+
+    ``check`` is called often, and can end the search with an exception.
+    """
 
     prefix: str
     after: str | None
@@ -70,9 +75,9 @@ def _list_stored_keys(session: Any, table: QueryTable, check: Callable[[], None]
 
 
 def _search_index(session: Any, reader: "ViewReader", table: ViewQueryTable, search: KeySearch) -> list[str] | None:
-    """Return None if the saved rows are not available."""
+    """Return the matching keys from the index of the saved rows; None if Cassandra must be scanned instead."""
     rows = reader.read(table.layout, ScanSize(reader.entry_count or _estimate_rows(session, table)), search.check)
-    if rows is None or rows.entry_count < FEW_KEYS:  # see `saved_scans`
+    if rows is None or rows.entry_count < FEW_KEYS:  # a recreated result topic is empty until `fluvial apply`
         return None
     low = find_least_key(search.prefix, search.after)
     keys: list[str] = []

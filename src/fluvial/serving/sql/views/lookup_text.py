@@ -1,9 +1,11 @@
-"""Recognizes the statements that only select by key, in DuckDB's dialect and in MySQL's.
+"""Recognizes lookups: statements that only select from one view by key, in DuckDB's dialect or in MySQL's.
 
     SELECT a, b AS c FROM view WHERE key = 'k' AND time >= '2026-03-01' ORDER BY time DESC LIMIT 10
 
 A shape is a statement without its constants. Each shape is parsed once. Nothing here reports an error: a text that differs
 in any way is no lookup, and DuckDB's parser reads it.
+
+`key_lookups` answers a recognized statement without DuckDB, after checking its columns against the view.
 """
 
 import re
@@ -38,7 +40,7 @@ _MYSQL_DATABASE = "fluvial"
 
 
 class ColumnCondition(NamedTuple):
-    """A column against some constants, which are given by their numbers. Only ``=`` can have several, for ``IN``.
+    """A comparison of a column with constants, which are given by their indexes. Only ``=`` can have several, for ``IN``.
 
     ``constant_type`` is the word before a constant, such as ``date``; empty if there is none.
     """
@@ -96,11 +98,11 @@ def _parse_shape(text: str, dialect: Dialect) -> Shape | None:
 
 
 class _Parser:
-    """Its methods raise `_OtherFormError`."""
+    """Parses a statement whose constants are replaced by placeholders. Its methods raise `_OtherFormError` if it is no lookup."""
 
     def __init__(self, text: str, dialect: Dialect) -> None:
         self._dialect = dialect
-        # Each with whether it was quoted, the next one last.
+        # The remaining tokens in reverse order, each with whether it was quoted.
         self._tokens: list[tuple[str, bool]] = []
         self._constants = 0
         self._qualifiers: set[str] = set()

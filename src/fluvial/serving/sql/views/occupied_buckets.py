@@ -1,4 +1,8 @@
-"""Narrows the time ranges of a view's series to the buckets that have rows."""
+"""Narrows the time ranges of a view's series to the buckets that have rows.
+
+A series is the rows with one key, and has a Cassandra partition for each time bucket, such as a day. A SQL scan would read every
+bucket between the first and last row of a series. The view's index of buckets lets it skip the empty ones.
+"""
 
 import numpy as np
 
@@ -8,12 +12,12 @@ from fluvial.base.results.layout import BUCKET_DTYPES, CATALOGUED_MS, ViewLayout
 from fluvial.serving.sql.series import DistinctSeries
 from fluvial.serving.sql.store import FindBuckets
 
-# Each costs a request before the statement can begin. The widest series gain the most.
+# Narrowing a series costs a request before the statement can begin, so only this many of the widest series are narrowed.
 MAX_NARROWED_SERIES = 200
 
 
 def skip_empty_buckets(layout: ViewLayout, series: DistinctSeries, find_buckets: FindBuckets) -> DistinctSeries:
-    """Return each series that spans many buckets once for each run of buckets that can have its rows."""
+    """Return the series, with each that spans many buckets split into one entry per run of occupied buckets."""
     assert layout.bucket
     unit = BUCKET_DTYPES[layout.bucket]
     firsts = np.maximum(series.begin, series.first).astype("datetime64[ms]").astype(unit)

@@ -1,4 +1,8 @@
-"""The readers of the views that can be read from their saved rows. Importing this loads neither DuckDB nor the decoder."""
+"""Creates the readers of views' saved rows only when they are needed.
+
+Saved rows are a copy of a view's rows in files, which large scans and searches for keys read instead of Cassandra. Importing this
+module loads neither DuckDB nor the Avro decoder.
+"""
 
 import threading
 from collections.abc import Iterable
@@ -11,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class LazyViewReader:
-    """Loading a reader takes longer than reading a small view in Cassandra. Thread-safe."""
+    """Creates the `ViewReader` of a view at its first use. Thread-safe.
+
+    Importing the reader takes longer than reading a small view in Cassandra.
+    """
 
     def __init__(self, settings: Settings, view: str) -> None:
         self._settings = settings
@@ -21,7 +28,7 @@ class LazyViewReader:
 
     @property
     def entry_count(self) -> int:
-        """The number of entries at the last read; 0 if there was none recently."""
+        """The number of row versions and deletions that the last read found; 0 if there was no read recently."""
         return self._reader.entry_count if self._reader else 0
 
     @property

@@ -1,4 +1,9 @@
-"""Scans that read the saved rows of a view if they would read much of it in Cassandra. Only then do they contact Kafka."""
+"""SQL scans that read a view's saved rows instead of Cassandra, if they would read a large part of the view.
+
+Saved rows are a copy of the view's rows in files, which a `ViewReader` brings up to date from the result topic. Each scan here
+wraps a ``stored`` scan of Cassandra, and falls back to it if the files are not available. Kafka is only contacted once a scan is
+known to be large. Both kinds of scan yield cells, the values as Cassandra stores them.
+"""
 
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
@@ -18,16 +23,19 @@ from fluvial.serving.sql.views.workloads import ScanSize
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.saved.current import CurrentRows
 
-# Cassandra returns so many in its first page.
+# Smaller views are always read in Cassandra, which returns this many rows in its first page.
 FEW_ROWS = 5_000
-# A statement that selects fewer by their time, or by a part of their key, reads them in Cassandra.
+# A statement that selects fewer rows by their time, or by a part of their key, reads them in Cassandra.
 FEW_SELECTED_ROWS = 50_000
-# Larger than those of Cassandra, because each batch is a request of the sandbox.
+# Larger than the batches from Cassandra, because each batch costs a request from DuckDB's process.
 BATCH_ROWS = 65_536
 
 
 class _SavedScan(TableScan):
-    """Replaces a scan of cells in Cassandra, and has its limits. It may yield more rows, which conditions then remove."""
+    """Replaces a scan of Cassandra, and counts against the statement's limit of rows as that scan would.
+
+    It may yield more rows, which the statement's conditions then remove.
+    """
 
     def __init__(self, stored: TableScan, reader: LazyViewReader, layout: ViewLayout, columns: Sequence[str]) -> None:
         self._stored = stored
@@ -77,7 +85,7 @@ class _SavedScan(TableScan):
 
 
 class WholeViewScan(_SavedScan):
-    """The first page from Cassandra shows whether the view is large."""
+    """Reads all rows of a view. Unless the view is known to be large, the first page from Cassandra decides the source."""
 
     def _choose_source(self, advance: Advance) -> Iterator[pa.RecordBatch]:
         is_known_as_large = self._reader.entry_count >= FEW_ROWS
@@ -113,7 +121,7 @@ class WholeViewScan(_SavedScan):
 
 
 class SelectedRowsScan(_SavedScan):
-    """The estimate of the partitions shows whether they are a large part of the view."""
+    """Reads the rows that conditions select. It uses the files if the selected partitions are a large part of the view."""
 
     def estimate_rows(self) -> float:
         if self._estimate is None:

@@ -1,4 +1,12 @@
-"""The tables of views in SQL. Conditions on their values become conditions on cells, and cells become values again."""
+"""Lets SQL statements read views: from Cassandra, from their saved rows (a copy in files), or from an archive.
+
+A view's values are stored as cells of the nearest CQL type. Where a cell is only an approximation, the column `EXACT` has the
+value. So conditions on values are translated into conditions on cells, and the cells that are read become values again.
+
+A series is the rows with one key. It has a partition for each time bucket, and the catalogue, a Cassandra table, lists the series
+with their first and last hour. A view without a key can be spread over several partitions, called shards. A ``prefix`` restricts
+the caller to keys that begin with it.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -120,7 +128,10 @@ class ViewTable(ResultSource):
         return self.store.find_keys(self.table, cells) if are_cells_ambiguous(self.layout, cells) else [cells]
 
     def _choose_order(self, demand: Demand, keys: Sequence[tuple[Any, ...]] | None) -> tuple[SortKey, ...]:
-        """SQL promises no order for a ranking. So a sample of its keys need not read all of them."""
+        """Return the order in which the statement gets the rows: the view's own, if the order can affect the result.
+
+        SQL promises no order for a view that only ranks its rows. So a LIMIT without keys need not read and sort all of it.
+        """
         is_sample = self.hints.is_ranking and demand.stops_early and keys is None
         return self.table.own_order if demand.shows_order and not is_sample else ()
 
@@ -130,7 +141,7 @@ class ViewTable(ResultSource):
         """Return the query for the rows of a single key, if Cassandra has them in the view's order."""
         if keys is None or len(keys) != 1 or not condition:
             return None
-        # These are cells, but a query takes names. Only for false are they the same if other keys share the cells.
+        # `keys` are cells, but a query takes exact keys. If several keys share the cells, the two differ, except for false.
         if are_cells_ambiguous(self.layout, [cell is False or cell for cell in keys[0]]):
             return None
         span = TimeRange(*map(datetime_from_ms, time_hull(condition)))
@@ -179,7 +190,7 @@ class ArchivedView(Source):
 
 
 def _condition_on_cells(layout: ViewLayout, condition: Condition, prefix: str) -> Condition:
-    """Return a condition that the cells of all rows pass whose values pass this one, and whose id begins with a prefix."""
+    """Translate a condition on values, and the caller's prefix, into a condition on cells. It may match more rows."""
     if prefix and layout.key and dict(layout.columns)[layout.key[0]] == "VARCHAR":
         condition = tuple(
             replace(one, tests=(*one.tests, KeyTest(layout.key[0], "prefix", prefix))) for one in condition
@@ -203,6 +214,8 @@ def _test_cells(layout: ViewLayout, alternative: Alternative) -> Iterator[KeyTes
 
 
 class _TableScan(TableScan):
+    """Scans a whole Cassandra table. Its size is extrapolated from the share of the token ring that has been read."""
+
     is_estimated = False
 
     def __init__(self, source: ViewTable, columns: list[str]) -> None:

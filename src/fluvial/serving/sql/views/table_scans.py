@@ -1,4 +1,9 @@
-"""Reads the rows that a statement demands from the partitions of a stored table. No server is contacted but the file store."""
+"""Reads the rows that a SQL statement demands from a stored table: one of ``CREATE TABLE``, whose rows are in files.
+
+Only the file storage is contacted. The statement's conditions select partitions by key, and pages (files) by time and scope. A
+scope is the hash of the columns by which the files are sorted. A position is a row's time in microseconds, and slots are a bit
+mask of the periods in which a page has rows. A changing table is one with a primary key.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -26,14 +31,14 @@ CONCURRENT_READS = 4
 
 
 class _Part(NamedTuple):
-    """About a file, and the number of rows that reading it counts as."""
+    """A unit of reading, about one file: the function that reads it, and the rows that count against the statement's limit."""
 
     read: Callable[[], pa.Table]
     rows: float
 
 
 class StoredTableScan(TableScan):
-    """All uses of the table in a statement get the same rows."""
+    """A scan of the partitions as they were when it was planned, so all uses of the table in a statement get the same rows."""
 
     def __init__(self, partitions: Sequence[StoredTable], schema: pa.Schema, demand: Demand, prefix: str) -> None:
         """``schema`` has the table's columns in SQL, and ``prefix`` begins the keys that the caller may read."""
@@ -129,7 +134,7 @@ def _read_in_order(parts: Iterable[_Part], concurrency: int, advance: Advance) -
 
 
 def _wait_for(read: Future[pa.Table], advance: Advance) -> pa.Table:
-    """Return its rows. A store that hangs must not keep a statement beyond its time limit."""
+    """Return the rows of a read. ``advance`` is called meanwhile, so that a hanging storage cannot outlast the time limit."""
     while not wait([read], POLL_SECONDS).done:
         advance(0)
     return read.result()

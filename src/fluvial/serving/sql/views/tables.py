@@ -1,4 +1,9 @@
-"""Stored tables in SQL. Only a statement that scans one connects to Kafka, and loads the decoder."""
+"""Lets SQL statements read stored tables: those of ``CREATE TABLE``, whose rows workers keep in files.
+
+A reader takes the files from the workers' checkpoints, and adds the newer records from Kafka. Only a statement that scans such a
+table connects to Kafka, and loads the decoder. A lease keeps workers from deleting replaced files while a long statement reads
+them. `TableLacks` describes records and columns that the table is missing, for warnings.
+"""
 
 import logging
 import threading
@@ -33,7 +38,10 @@ IDLE_SECONDS = 300.0
 
 @contextmanager
 def keep_files(settings: Settings, name: str) -> Iterator[None]:
-    """Take a lease if the block lasts long. A thread does that, because the reader of a result may pause."""
+    """Keep workers from deleting the files of a table or view during a block, by taking a lease once the block lasts long.
+
+    A timer thread takes the lease, because the consumer of a result may pause at any time.
+    """
     has_ended = threading.Event()
     timer = threading.Timer(LEASE_AFTER_SECONDS, _hold_lease, [settings, name, has_ended])
     timer.daemon = True

@@ -1,4 +1,12 @@
-"""Keeps the `CurrentRows` of a view up to date for scans and searches, and decides when they must read Cassandra instead."""
+"""Provides the current rows of a view without Cassandra, for large scans and searches for keys.
+
+The rows come from two places. The saved rows are files with a compacted copy of the view's result topic up to some offsets, in
+sorted runs. The tail is the later records of that topic, which are kept in memory. Both consist of entries: versions of rows, and
+deletions. A `RowHistory` describes the files and the topic at one moment.
+
+`ViewReader` extends the tail at each read, saves it to files when it gets too long, and tells its caller when Cassandra is
+cheaper or the only choice. Saved rows are optional if no recovery depends on them, so readers may write and discard them.
+"""
 
 import logging
 import math
@@ -35,9 +43,10 @@ log = logging.getLogger(__name__)
 # A longer tail is saved first, so that it needs no memory, and no other process reads it again.
 MAX_TAIL_RECORDS = 100_000
 MAX_TAIL_BYTES = 64 << 20
-# While the runs are compared, the ranks of all but the oldest one are in memory.
+# The limit for all runs but the oldest. A scan keeps data on each of their entries in memory, to find the replaced rows.
 MAX_NEWER_ENTRIES = 5_000_000
-# A view can be read without Kafka and the storage, so nobody waits long for these, nor again soon after they have failed.
+# Cassandra can answer instead, so a read waits only briefly for Kafka and the storage, and avoids them for a while after a
+# failure.
 ANSWER_SECONDS = 10.0
 RETRY_SECONDS = 30.0
 CLOSE_SECONDS = 5.0
@@ -51,19 +60,23 @@ class _LongTailError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class _Known:
-    """The last rows, and the ends of the list of erased records before they were read."""
+    """The rows of the last read, and the end offsets that the topic of erased records had before it.
+
+    If these offsets have changed since, there has been an erasure, and the rows must not be reused.
+    """
 
     rows: CurrentRows
     erased_ends: Mapping[PartitionId, int]
 
 
 class ViewReader:
-    """Thread-safe and blocking. A further read only costs what has happened since.
+    """Reads the current rows of one view. Thread-safe and blocking.
 
-    A thread reads the tail. If its caller stops waiting, the next one profits: each key that a user types cancels a search.
+    It keeps the rows between calls, so a later read only fetches the new records. A background thread reads the tail, and goes on
+    if its caller stops waiting, so that the next caller profits. That is common: each keystroke of a user cancels a search.
 
     Attributes:
-        key_index: that of the files.
+        key_index: the index of the keys in the saved files.
     """
 
     def __init__(self, settings: Settings, view: str) -> None:
@@ -79,7 +92,7 @@ class ViewReader:
 
     @property
     def entry_count(self) -> int:
-        """The number of entries at the last read; 0 if it has none."""
+        """The number of entries that the last read found; 0 if no rows are kept."""
         known = self._known
         return known.rows.entry_count if known else 0
 
@@ -117,12 +130,12 @@ class ViewReader:
             return self._update.result()
 
     def note_failure(self, error: FluvialError) -> None:
-        """Let callers read Cassandra for a while."""
+        """Log an error, and let `read` return None for a while, so that callers read Cassandra."""
         log.warning("reading %s from Cassandra, which takes longer than its saved rows: %s", self._view, error)
         self._retry_at = time.monotonic() + RETRY_SECONDS
 
     def discard_files(self, rows: CurrentRows) -> None:
-        """Let optional rows be saved again, because one of their files is lost."""
+        """Discard the saved rows after one of their files was lost, if they are optional. They can then be saved anew."""
         with suppress(FluvialError):
             folder = ViewFolder(self._open_storage(), self._view)
             if folder.is_optional and folder.saved == rows.files.saved:
@@ -152,7 +165,7 @@ class ViewReader:
             try:
                 yield
             finally:
-                # Only a read notices an erasure.
+                # Only a read notices an erasure, so an idle reader must forget its rows.
                 self._idle_timer.cancel()
                 self._idle_timer = threading.Timer(IDLE_SECONDS, self.close)
                 self._idle_timer.daemon = True
@@ -179,12 +192,12 @@ class ViewReader:
     def _read_history(self) -> tuple[RowHistory | None, Mapping[PartitionId, int]]:
         erased_ends = self._read_erased_ends()
         storage = self._open_storage()
-        # Without its marker, a storage that is not mounted would look like one in which nothing is saved yet.
+        # Without the check of its marker file, a storage that is not mounted would look like one in which nothing is saved yet.
         storage.require_marker()
         return read_history(self.settings, storage, self._view), erased_ends
 
     def _find_start(self, history: RowHistory, erased_ends: Mapping[PartitionId, int]) -> CurrentRows:
-        """Return the newest known rows that the history continues."""
+        """Return the rows to which new records are added: those of the last read if still valid, or else the saved files."""
         assert history.folder is not None
         saved = history.saved
         known = self._known
@@ -217,6 +230,7 @@ class ViewReader:
         return rows
 
     def _save_tail(self, history: RowHistory, stop: threading.Event) -> CurrentRows | None:
+        """Save the tail to files, and return the rows of the files; None if they lack records that the caller must see."""
         assert history.folder is not None
         history.folder.storage.probe()  # a reader without the right to write must not read the whole tail in vain
         if history.folder.version and not history.folder.is_optional:
@@ -234,6 +248,7 @@ class ViewReader:
     def _add_tail(
         self, start: CurrentRows, history: RowHistory, erased_ends: Mapping[PartitionId, int]
     ) -> CurrentRows | None:
+        """Return ``start`` with the later records of the topic; None if there was an erasure meanwhile."""
         ends = history.log.end_offsets
         if ends == start.end_offsets:
             return start
@@ -250,14 +265,18 @@ class ViewReader:
             parts.append(entries)
 
         replace(history, saved=replace(history.saved, next_offsets=start.end_offsets)).read_topic(add)
-        # An erasure hides records that later ones replace, which may be beyond these ends.
+        # An erasure also hides records that newer ones have replaced. The newer ones may lie beyond `ends`, so rows could be
+        # missing.
         if self._read_erased_ends() != erased_ends:
             return None
         return CurrentRows(start.files, pa.concat_tables(parts).combine_chunks(), ends)
 
 
 def _is_usable(history: RowHistory, layout: ViewLayout) -> bool:
-    """During a rebuild, Cassandra has rows of two generations, or only the rows of the previous generation."""
+    """Return whether the saved rows and the topic give the same rows as Cassandra, in this layout, and fit in memory.
+
+    During a rebuild they do not: Cassandra then has rows of two generations, or only those of the previous one.
+    """
     if history.gap or not history.is_settled:
         return False
     saved = history.saved

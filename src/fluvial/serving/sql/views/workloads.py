@@ -1,8 +1,12 @@
-"""Whether the saved rows of a view cost less than Cassandra."""
+"""Decides whether a scan of a view costs less in its saved rows than in Cassandra.
+
+Saved rows are a copy of the view in files, whose entries are versions of rows. Using them also means reading the newer records of
+the view's result topic.
+"""
 
 from dataclasses import dataclass
 
-# A row in Cassandra costs at least as much as so many entries in files, or records in the result topic.
+# A row in Cassandra costs at least as much as this many entries in files, or records in the result topic.
 ENTRIES_PER_ROW = 20
 RECORDS_PER_ROW = 4
 
@@ -15,9 +19,9 @@ class ScanSize:
     is_whole_view: bool = True
 
     def justifies_entries(self, count: int) -> bool:
-        """Return whether reading so many in files is cheaper."""
+        """Return whether reading ``count`` entries from files is cheaper than the scan in Cassandra."""
         return self.is_whole_view or count <= ENTRIES_PER_ROW * self.rows
 
     def justifies_records(self, count: int) -> bool:
-        """Return whether reading so many in the result topic is cheaper."""
+        """Return whether reading ``count`` records of the result topic is cheaper than the scan in Cassandra."""
         return count <= RECORDS_PER_ROW * self.rows
