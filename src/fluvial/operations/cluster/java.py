@@ -82,9 +82,9 @@ def advise_after_failed_start(log: Path, environ: Mapping[str, str] = os.environ
 
 
 class ClassArchive:
-    """The archive of Java classes for a command line ``java … -cp JARS …`` (or ``-jar JAR``); ``kind`` is the prefix of its files.
+    """The archive of Java classes for a command line ``java … -cp JARS …`` (or ``-jar JAR``).
 
-    Other command lines are unchanged.
+    ``kind`` is the prefix of its files. Other command lines are unchanged.
     """
 
     def __init__(self, kind: str, argv: Sequence[str], cache: Path | None = None) -> None:

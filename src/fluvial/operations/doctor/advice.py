@@ -40,7 +40,7 @@ def check_skew(area: str, seconds: float) -> Advice:
 
 
 def convert_findings(area: str, findings: list[Finding]) -> Iterator[Advice]:
-    """Convert comparisons of topics or tables with their declarations to advice, with one entry for all objects that differ in the same way."""
+    """Convert comparisons with the declarations to advice, with one entry for all objects that differ in the same way."""
     grouped: dict[tuple[str, str, str, str], list[tuple[str, SettingDifference]]] = {}
     for f in findings:
         for d in f.differences:

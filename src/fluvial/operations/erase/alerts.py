@@ -1,6 +1,7 @@
-"""Finding and deleting the alerts of an id in Cassandra.
+"""Finds and deletes the alerts of the erased ids in Cassandra, for `fluvial erase`.
 
-They are deleted USING TIMESTAMP the end of the highest generation in use, so a sink cannot restore them from their topic.
+The `Subject` has those ids and their field. A deletion gets the last version of the highest generation in use as its timestamp,
+so a sink cannot restore an alert from its topic.
 """
 
 from collections.abc import Iterator, Sequence
@@ -40,7 +41,7 @@ class StoredAlerts:
         }
 
     def delete(self, alerts: AlertVersions, worker_generation: int) -> None:
-        """Delete such alerts."""
+        """Delete the alerts that `find` has returned."""
         if not alerts:
             return
         where = " AND ".join(f"{protect_name(name)} = ?" for name in _PRIMARY_KEY)

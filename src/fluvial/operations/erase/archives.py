@@ -1,4 +1,7 @@
-"""The archives that an erasure rewrites."""
+"""Chooses the archives that `fluvial erase` rewrites, and finds out whether they can keep an id that it cannot remove.
+
+An archive has the records of topics as Parquet files. Its `Place` is a directory, or a location in an object store.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -17,14 +20,14 @@ def list_archives(settings: Settings, named: Sequence[Place]) -> list[Place]:
 
 
 def find_missing_archives(archives: Sequence[Place]) -> Iterator[Remaining]:
-    """Yield the directories that this machine lacks. They may exist on that of the API or of the workers."""
+    """Yield a note for each archive directory that this machine lacks. The machines of the API or workers may have it."""
     for place in archives:
         if isinstance(place, Path) and not place.is_dir():
             yield Remaining(str(place), "this command runs on a machine that has this archive; it is missing here")
 
 
 def read_content(place: Place, topic: str) -> str | None:
-    """Return whether an archive has records, events or results of a topic; None if it has nothing."""
+    """Return what an archive has of a topic: raw records, decoded events or results; None if it has nothing."""
     storage = storage_at(place)
     for partition in archived_partitions(storage, topic):
         parquet, footer = open_file(archived_files(storage, topic, partition)[0], topic, partition)

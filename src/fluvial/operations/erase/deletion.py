@@ -1,4 +1,7 @@
-"""``DELETE`` on a table of events: read the table, let a query select events, and write the marks that remove them.
+"""Runs ``DELETE`` on a table of events: reads the table, lets a query select events, and writes the marks that remove them.
+
+Workers apply the deletion marks in the table's task topic. "Lasting" marks go into the table's own topic, and name the events by
+their values, so that a later rebuild or restore can repeat the deletion. The statement is also "announced" in a control record.
 
 Each mark is complete in itself. So an interruption leaves a part of the events deleted, and the statement can be repeated.
 Lasting marks come first, so that no restore brings back an event that was gone.
@@ -77,7 +80,7 @@ class EventDeletion:
             raise DeletionError(
                 f"table {name} was changed meanwhile, so nothing was deleted", hint="repeat the statement"
             )
-        if deployment.is_sealed:  # it would drop the marks that follow its seals
+        if deployment.is_sealed:  # a resize would drop the marks that follow its seals
             raise DeletionError(
                 "a resize is not finished, so nothing was deleted",
                 hint="repeat the statement after `fluvial apply` has finished it",
@@ -112,7 +115,7 @@ class EventDeletion:
     def _announce(
         self, events: int, lasting_marks: Sequence[ProducerRecord], partitions: Sequence[TablePartition]
     ) -> AnnouncedDeletion:
-        """Let an undo and a restore find the statement."""
+        """Record the statement and write its lasting marks, so that an undo and a restore find it."""
         deletion = AnnouncedDeletion(self.statement, self._table.name, events, self._settings.clients.now_ms())
         try:
             announce_deletions(self._settings.kafka, self._table.topic, deletion)
@@ -141,7 +144,7 @@ class EventDeletion:
                 await (await publisher.publish_records(topic, [mark]))
 
     def _count_removed(self, reader: StoredTableReader) -> int:
-        """Apply the marks as workers do, because an expiry may have come before them."""
+        """Count the removed events by applying the marks as workers do, because an expiry may have come before them."""
         counts = []
 
         def count_own(update: TableUpdate) -> None:

@@ -53,7 +53,9 @@ class EarlierVersions:
     def erase(
         self, catalog: Catalog, bounds: Mapping[int, tuple[int, int]], archives: Sequence[Place]
     ) -> ErasedOffsets:
-        """Remove these records from archives, and return those within some bounds of the table's topic. Blocking.
+        """Remove the records of the erased rows from archives, and return their offsets in the table's topic.
+
+        ``bounds`` has the first and the end offset of each partition to search. Blocking.
 
         Call it when the table has passed the erasure's marks, because only that decides which version was the newest.
 
@@ -74,7 +76,7 @@ class EarlierVersions:
             return asyncio.run(self._search_topic(decoder, bounds))
 
     def _forget_stored_keys(self, catalog: Catalog) -> None:
-        """The newest version of a key that the table still has is a deletion, or has another id."""
+        """Spare the keys that the table still has: their newest version is a deletion, or has another id."""
         with lease_files(self._settings), StoredTableReader(self._settings, catalog, self._table.name) as reader:
             for partition in reader.read().values():
                 for rows in partition.table.store.scan():

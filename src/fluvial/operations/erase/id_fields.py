@@ -1,4 +1,4 @@
-"""The fields by which something can be erased, and the forms in which they store an id."""
+"""Checks that the field of `fluvial erase` can hold ids, and converts an id to the forms in which columns store it."""
 
 import re
 from collections.abc import Callable, Collection, Iterator

@@ -45,7 +45,7 @@ class IdFile:
         return f"{self.path} has {count_of(len(self.lines), 'id')}. {self.layout}."
 
     def describe_matches(self, has_matched: Callable[[str], bool]) -> str:
-        """Return how many ids a search has not met. A misread file or a wrong field shows that way."""
+        """Return a sentence with the number of ids that a search has not met. A misread file or a wrong field shows that way."""
         lines = [line for text, line in self.lines.items() if not has_matched(text)]
         shown_lines = ", ".join(map(str, lines[:_SHOWN_LINES])) + (", …" if lines[_SHOWN_LINES:] else "")
         places = f": see {'lines' if lines[1:] else 'line'} {shown_lines}" if lines else ""
@@ -88,7 +88,7 @@ def read_id_file(path: Path, field: str) -> IdFile:
 
 
 def _read_column(file: InputFile, kind: Format, field: str) -> tuple[list[_Row], str]:
-    """Return the ids of a file with named columns, and `IdFile.layout`."""
+    """Return the ids of a file with named columns, and a text for the user that says where they are."""
     source = open_reader(file, FileOptions(kind))
     names = source.available()
     if (position := _find_column(_Row(0, names), field)) is None:
@@ -191,7 +191,7 @@ def _simplify_name(name: str) -> str:
 
 
 def _refuse_further_columns(path: Path, text: str, field: str) -> None:
-    """Without a header, a delimiter may be part of an id, or separate it from other values."""
+    """Refuse delimiters in a file without a header. One may be part of an id, or separate it from other values."""
     for line, content in enumerate(io.StringIO(text, newline=""), 1):
         unquoted = re.sub(r'"[^"]*"', "", content).strip()
         if re.search("[,;\t]", unquoted.rstrip(",")):

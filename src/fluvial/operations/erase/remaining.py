@@ -1,4 +1,8 @@
-"""Where an id is stored, where it remains after an erasure, and until when."""
+"""The two reports of `fluvial erase`: where an id is stored (`Found`), and where it remains afterwards (`Remaining`).
+
+The functions find copies that the command cannot delete, such as records in Kafka or old versions in an object store, and say
+until when they stay. The ``UNTIL_…`` texts follow the word "until".
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

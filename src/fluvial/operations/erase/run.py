@@ -1,4 +1,13 @@
-"""One erasure: find what is stored under some ids in Kafka, Cassandra and archives, and then erase it."""
+"""One erasure: find what is stored under some ids in Kafka, Cassandra and archives, and then erase it.
+
+`fluvial erase` calls `Erasure.find`, asks the user, and calls `erase`. That writes erasure marks for the workers, rewrites
+archives, and puts the records on the list of erased records, because Kafka cannot delete single ones. The command waits until
+workers and sinks have processed the marks, and then calls `finish` and `remove_replaced_files`. `remaining` says where the ids
+stay.
+
+The "subject" is the ids with their field. A record of a result topic is "outdated" once a later one has replaced its row. A
+"report" is a dead letter about a row that a view has left out.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -62,7 +71,7 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.plan.views.step import TableStep
 
-# A mark takes up to 45 bytes for each, and must fit into one record of a table's topic.
+# A mark takes up to 45 bytes for each id, and must fit into one record of a table's topic.
 MAX_STORED_IDS = 20_000
 _SERVICE_TABLES = (ALERTS_TABLE, CATALOGUE, FORMER_CATALOGUE, "schema_migrations", "store_marks")
 
@@ -85,7 +94,7 @@ class Erasure:
     ) -> None:
         """Prepare the erasure. ``archives`` are rewritten in addition to those of the settings.
 
-        ``snapshot_types`` are those that the field has in snapshots.
+        ``snapshot_types`` are the SQL types that the field has in snapshots.
 
         Raises:
             ErasureError: the field is neither a key of events nor a column that can have ids, or these are too many.
@@ -105,7 +114,7 @@ class Erasure:
         self._erased_before = NOTHING_ERASED
         self._outdated_before = OffsetBitmaps()
         self._offsets: dict[PartitionId, list[I64]] = defaultdict(list)
-        # Also by records that were erased before.
+        # The topics that have a record of the subject, even if it was erased before.
         self._topics_with_id: set[str] = set()
         self._event_offsets: dict[PartitionId, I64] = {}
         self._existing_topics: frozenset[str] = frozenset()
@@ -206,7 +215,7 @@ class Erasure:
 
     @property
     def awaited_steps(self) -> Sequence[TableStep | PlannedView]:
-        """The names of the awaited views, after those of the stored tables that workers must rewrite."""
+        """The stored tables that workers must rewrite, followed by the awaited views."""
         return [*self._views.awaited_tables, *self._views.awaited]
 
     def remove_replaced_files(self) -> list[Remaining]:

@@ -1,6 +1,7 @@
 """The part of an erasure that concerns snapshots. They never change, so they are removed, and a new one follows.
 
-Or they stay until they expire, with a record from which each restore repeats the erasure; see `kept_erasures`.
+With ``--keep-snapshots``, they stay until they expire instead, with a record from which each restore repeats the erasure. These
+records form a "chain", and each has a "scope": the erasure mark, and the tables and columns that it covers.
 """
 
 import asyncio
@@ -73,7 +74,7 @@ class SnapshotErasure:
 
     @property
     def removes_kept_snapshots(self) -> bool:
-        """Whether an earlier erasure has kept any of them on purpose."""
+        """Whether an earlier erasure has kept any of these snapshots on purpose."""
         if self._keeper is None or not self.count:
             return False
         links = self._keeper.read_erasure_chain().links
@@ -94,7 +95,10 @@ class SnapshotErasure:
         return []
 
     def outdate(self) -> None:
-        """Let no restore bring the id back. Call it before the tables are erased, and afterwards."""
+        """Raise the erasure number, so that no restore brings the id back.
+
+        Call it before the tables are erased, and afterwards.
+        """
         # The workers that an erasure runs may be the first to use the storage.
         if self._is_needed and (keeper := self._keeper or open_keeper(self._settings)):
             deployment = read_deployment(self._settings)
@@ -107,7 +111,7 @@ class SnapshotErasure:
         keeper.remove_for_erasure()
 
     def finish(self) -> list[Remaining]:
-        """Remove their files, and take a new snapshot. Return what has to stay for now."""
+        """Remove the files of the removed snapshots, and take a new snapshot. Return what has to stay for now."""
         if self._keeper is None or not self.count:
             return []
         leased_files = asyncio.run(remove_unused_files(self._settings))
@@ -170,7 +174,7 @@ class KeptSnapshotErasure(SnapshotErasure):
         keeper.keep_through_erasure(self._scope)
 
     def finish(self) -> list[Remaining]:
-        """What leases keep is listed anyway, as the files of snapshots."""
+        """Remove unused files and take a new snapshot. `remaining` already lists the files that stay."""
         super().finish()
         return []
 

@@ -1,4 +1,9 @@
-"""Which topics of the graph can contain an id, and which of their records do."""
+"""Finds the topics that can contain the ids of an erasure, and the records in them that do.
+
+`searched_topics` lists the topics of tables, results, alerts and dead letters, and a `RecordMatcher` searches one of them in
+Kafka or in an archive. The `Subject` is the ids with their field. A "report" is a dead letter about a row that a view has left
+out, with that row as JSON.
+"""
 
 import dataclasses
 import json
@@ -71,7 +76,7 @@ class _Words:
 class Subject:
     """Whose data is erased: the ``ids`` in a ``field``, such as the names and pseudonyms of some authors.
 
-    ``computed_alerts`` has the view and key of its alerts whose key is computed from an id.
+    ``computed_alerts`` has the view and key of the subject's alerts whose key is computed from an id.
     ``matched_ids`` collects the ids that its searches have met.
     """
 
@@ -86,7 +91,7 @@ class Subject:
         return text in self.ids
 
     def find_in(self, column: Column) -> Mask:
-        """Return where a column is one of the ids; see `has_id`."""
+        """Return where a decoded column is one of the ids, or a list with one, and note the ids that match."""
         matches = has_id(column, self._encoded_ids)
         _, texts = list_ids(take(column, np.flatnonzero(matches)))
         self._note_matches(texts)

@@ -1,4 +1,8 @@
-"""Tells a write which of its records the table will ignore or refuse, by applying them to a fork of the stored rows."""
+"""Predicts which records of an import or a SQL statement the table will ignore or refuse, so that the user can be told.
+
+It applies the records to a fork of the stored rows, which leaves the table unchanged. The table ignores repetitions of stored
+events, and refuses conflicts: events with a stored identity, but other values.
+"""
 
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
@@ -24,7 +28,7 @@ from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, StoredTable
 
 # The ids of events follow from offsets, and no log gets this far.
 _FIRST_OFFSET = 1 << 44
-# An import repeats the work of the workers for at most so many of its events, and so many that they have yet to store.
+# An import repeats the work of the workers for at most this many of its events, and this many that the workers have yet to store.
 MAX_CHECKED_EVENTS = 1_000_000
 _ADVICE = "`fluvial status` shows any conflicts as dead letters"
 

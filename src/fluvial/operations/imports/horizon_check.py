@@ -1,4 +1,7 @@
-"""Finds the events that a table would refuse as expired, before they are published."""
+"""Finds the events that a table would refuse as expired, before they are published.
+
+Imports and ``INSERT`` use it to reject an event whose time is before the table's horizon, which would become a dead letter.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -30,13 +33,13 @@ def may_have_horizon(settings: Settings, table: SqlTable) -> bool:
     """Return whether a table has a retention, or is known to have had one. Blocking."""
     if not can_expire(table):
         return False
-    with suppress(FluvialError):  # producers need no access to the record
+    with suppress(FluvialError):  # producers need no access to the deployment record
         return bool(table.retention_ms) or table.name in read_deployment(settings).retentions
     return False
 
 
 class HorizonCheck:
-    """A `WorkerCheck` that adds the expired events to the rejections of another. Blocking."""
+    """Rejects expired events, in addition to those that ``other_check`` rejects by the workers' rules. Blocking."""
 
     def __init__(
         self,
@@ -89,7 +92,7 @@ class HorizonCheck:
         return []
 
     def _try_to_read_horizons(self) -> I64:
-        """Publishing must work without access to the checkpoints."""
+        """Return the horizons, or 0 after an error, because publishing must work without access to the checkpoints."""
         try:
             return np.array(self._read_horizons(), np.int64)
         except FluvialError as error:

@@ -1,4 +1,9 @@
-"""Runs ``fluvial import`` and its dry run: it connects to the servers, and rejects events that workers would refuse."""
+"""Runs ``fluvial import`` and its dry run: it connects to the servers, and rejects events that workers would refuse.
+
+`fluvial.producers.files` reads the files and encodes their events. This module adds what depends on the deployment: the table's
+schema, pseudonyms, the workers' validation, the horizon, and the check for conflicts. An `ImportPlan` says which columns of the
+files give which fields.
+"""
 
 import asyncio
 import os
@@ -109,7 +114,7 @@ class ImportSummary:
 
 
 def import_plan(into: EventTopic, request: ImportRequest, sources: Sequence[SourceFile]) -> ImportPlan:
-    """Validate a request against the topic's event and the files; see `plan_import`."""
+    """Validate a request against the topic's event and the files, and return how columns become fields."""
     plan = plan_import(request, event_fields(into.schema), into.key, into.not_empty, sources)
     table = TableRules.of(into.schema)
     return plan.with_labels(into.labels) if table is None else replace(plan, table=table)
@@ -248,7 +253,7 @@ async def dry_run(
     """Read all files and return what an import would do. Kafka's clock is used if it answers.
 
     Raises:
-        SettingsError: see `import_files`.
+        SettingsError: a private field does not exist, or the pseudonym keys cannot be used.
     """
     check_private_fields(settings.gateway, catalog, into.topic)
     privacy = topic_privacy_rules(settings.gateway, into.topic, into.schema, settings.gateway.pseudonyms, dry_run_keys)
@@ -291,7 +296,7 @@ def _dry_run_clock(kafka: KafkaSettings, topic: str) -> Callable[[], int]:
 def build_horizon_check(
     settings: Settings, catalog: Catalog, topic: str, worker_check: ImportCheck | None
 ) -> HorizonCheck | None:
-    """Return None if no events of the topic expire, or for a dry run without Kafka. Blocking."""
+    """Return the check for expired events; None if no events of the topic expire, or in a dry run without Kafka. Blocking."""
     table = next((table for table in catalog.tables.values() if table.topic == topic), None)
     if table is None or not accepts_connections(settings.kafka) or not may_have_horizon(settings, table):
         return None

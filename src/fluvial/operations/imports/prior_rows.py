@@ -1,4 +1,7 @@
-"""Reads a table as it was before a write. Most of that can wait until the workers have got the write's rows."""
+"""Reads a table as it was before an import or a SQL statement, to predict which of the written rows it will ignore.
+
+The read only begins before the write. Most of its work can wait until the rows are published.
+"""
 
 from collections.abc import Callable
 
@@ -11,6 +14,10 @@ class PriorRows:
     """The rows of a table at the creation of this object. Blocking.
 
     Writing must work without access to the stored table, so only its methods raise a `FluvialError`.
+
+    Attributes:
+        may_have_horizon: whether events of the table may have expired.
+        unstored_records: how many records the workers had yet to store.
     """
 
     def __init__(self, open_reader: Callable[[], StoredTableReader]) -> None:

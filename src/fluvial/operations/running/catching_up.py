@@ -1,4 +1,4 @@
-"""Bring all tables up to date, for commands after which the user expects rows."""
+"""Brings the Cassandra tables of all views up to date, for commands after which the user expects rows, such as an import."""
 
 import asyncio
 import logging
@@ -24,7 +24,7 @@ QUICK_WAIT_SECONDS = 5.0
 
 
 def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress, new_topic: str | None = None) -> None:
-    """Return when the tables have all that follows from the log. If no workers or sinks are running, do their work.
+    """Return when Cassandra has all that follows from the log. If no workers or sinks are running, do their work.
 
     With the ``new_topic`` that the caller has written, it does not wait for others that are paused at a bad range.
     Beside running services, it does not wait for other tables that no view reads either.

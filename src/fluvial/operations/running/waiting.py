@@ -1,4 +1,9 @@
-"""Wait for the workers and sinks of a deployment during `fluvial apply`, or do their work if none are running."""
+"""Wait for the workers and sinks of a deployment during `fluvial apply`, or do their work if none are running.
+
+Other commands that wait for results use it too. `Services` waits until the services follow a revision of the deployment record,
+until workers have caught up with a rebuild, or until sinks have written a topic. A "backlog" is a table or view that has not
+caught up. It is "outdated" if its checkpoints are of workers that do not run its new version.
+"""
 
 import asyncio
 import logging
@@ -46,6 +51,7 @@ class _Stall:
         self._advanced_at = self._clock()
 
     def seconds(self, subject: object, *position: int) -> float:
+        """Note the position of a subject, and return the seconds since any subject has advanced."""
         if subject not in self._best or position > self._best[subject]:
             self._best[subject], self._advanced_at = position, self._clock()
         return self._clock() - self._advanced_at
@@ -65,7 +71,7 @@ class Services:
         are_waiting = has_waiting_workers(settings)
         self._had_workers = are_waiting or self._has_workers()
         self._had_sinks = are_waiting or bool(self._admin.describe_group(settings.sink.group).members)
-        # Checkpoints from before this run may be those of outdated workers whose successors have not written any yet.
+        # Checkpoints from before this run may be those of outdated workers whose replacements have not written any yet.
         self._outdated_patience_seconds = START_SECONDS + settings.worker.checkpoint_seconds
 
     @cached_property
@@ -96,7 +102,7 @@ class Services:
         deadline = self._settings.clients.clock() + STOP_SECONDS
         pauses = growing_pauses(POLL_SECONDS)
         while running := sorted(members[member] for member in members.keys() & list_outdated()):
-            require_lease()  # they may follow the revision of a successor
+            require_lease()  # they may follow the revision of a later command
             if self._settings.clients.clock() > deadline:
                 raise UnfinishedError(
                     f"services do not notice the change: {', '.join(running)}",
@@ -211,7 +217,7 @@ class Services:
     def _poll(self, progress: RebuildProgress, stall: _Stall) -> Backlog | None:
         if (backlog := progress.poll()) is None:
             return None
-        require_lease()  # after a successor's change, the awaited steps may never advance
+        require_lease()  # after a later command's change, the awaited steps may never advance
         position = backlog.done, backlog.changed_rows
         if stall.seconds(backlog.name, *position) > STUCK_SECONDS:
             raise UnfinishedError(
@@ -241,6 +247,6 @@ class Services:
             # It is logged, and may only concern other views than the awaited ones.
             if not error.readers or await asyncio.to_thread(find_backlog) is not None:
                 raise
-        except BadRangeError:  # likewise
+        except BadRangeError:  # this too may only concern other views
             if await asyncio.to_thread(find_backlog) is not None:
                 raise

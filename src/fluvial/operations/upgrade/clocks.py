@@ -1,4 +1,9 @@
-"""Reads from the checkpoints of pipelines how new the events are that Kafka has deleted. The functions block."""
+"""Reads from the checkpoints of pipelines how new the events are that Kafka has deleted. The functions block.
+
+Up to release 0.6, pipelines ran without views. Their conversion into views needs this time to tell new events from repetitions of
+deleted ones. It comes from a pipeline's time index if that exists, and otherwise from the "clocks" in its state: the newest event
+times that it has seen.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -60,7 +65,10 @@ def _select_clocks(stored: StoredCheckpoints) -> StoredCheckpoints:
 
 
 def _find_newest_time(states: list[Mapping[str, Any]], end_offset: int) -> int | None:
-    """Each index covers all events of the partition. A clock is less exact, because the remaining events have advanced it too."""
+    """Return the lowest bound that the states give for the event times before an offset, or None.
+
+    Each index covers all events of the partition. A clock is less exact, because the remaining events have advanced it too.
+    """
     bounds = []
     for arrays in (arrays for arrays in states if _SLICES in arrays):
         slices, blanks = (arrays[name].reshape(-1, 4) for name in (_SLICES, _BLANKS))

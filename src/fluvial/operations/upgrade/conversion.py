@@ -1,4 +1,7 @@
-"""Carries a conversion out: some steps before and after an ordinary apply. All functions block.
+"""Converts the pipelines of releases up to 0.6 into views, with some steps before and after an ordinary `fluvial apply`.
+
+Those releases ran pipelines and lookups without views. The conversion copies their rows into tables, which it declares in
+"generated SQL". Its "record" is a `Conversion` in Kafka, whose stage says how far it has got. All functions block.
 
 1. Copy the rows of pipelines and the versions of lookups into Kafka, and verify them. A repetition begins anew.
 2. Replace the Cassandra tables and result topics, and retire the states. A repetition needs nothing but the record.
@@ -46,7 +49,7 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 if TYPE_CHECKING:
     from fluvial.operations.upgrade.survey import ConversionPlan
 
-# In the place of a digest. An alert view with such a predecessor waits for its alerts.
+# The digest in the rebuild record of a retired pipeline. An alert view that replaces one waits for its alerts.
 _PIPELINE_DIGEST = "pipeline"
 
 
@@ -62,7 +65,7 @@ def plan_conversion(settings: Settings, catalog: Catalog, options: PlanOptions) 
 
 
 def convert_and_apply(settings: Settings, catalog: Catalog, options: PlanOptions, dialog: Dialog) -> Catalog:
-    """Do the work of `fluvial apply`, which begins with any conversion. Return the applied catalog; raises like `converge`."""
+    """Do the work of `fluvial apply`, which begins with any conversion. Return the applied catalog; raises `FluvialError`."""
     if (conversion := _read_begun(settings)) is not None:
         dialog.show_plan(settings, catalog, _describe_rest(conversion))
     else:
@@ -115,7 +118,10 @@ def _survey(
     options: PlanOptions,
     report: ReportProgress,
 ) -> tuple[ConversionPlan, Catalog]:
-    """Return the plan, and the catalog with its SQL. So a view that cannot be planned with carried rows fails in time."""
+    """Return the plan, and the catalog with its SQL.
+
+    A view that cannot be planned with that SQL thus fails before anything is changed.
+    """
     from fluvial.operations.upgrade.survey import Survey  # slow to import, and only needed once
 
     with open_registry(settings.registry) as registry:

@@ -1,4 +1,7 @@
-"""Publishes rows of DuckDB into the topic of a changing table, and reads them back. The functions block."""
+"""Fills changing tables for the conversion of the pipelines of releases up to 0.6 into views. The functions block.
+
+It publishes the rows of a DuckDB query into the table's topic, and reads them back to verify that no value is lost.
+"""
 
 # ruff: noqa: S608 -- all names are quoted
 

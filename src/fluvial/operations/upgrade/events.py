@@ -1,4 +1,8 @@
-"""Finds which events of a table are left, and reads those that the pipelines have processed. All of it blocks."""
+"""Finds which events of a table are left, and reads those that the pipelines have processed. All of it blocks.
+
+The conversion of the pipelines of releases up to 0.6 into views needs this. If events are gone, it computes each view from the
+remaining ones in a DuckDB database (the "reference"), and keeps the difference from the pipeline's stored rows.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -29,7 +33,8 @@ class Events:
         is_stored: whether the former release has stored the table already, with records that Kafka has deleted.
         missing_records: how many neither the log, the archive nor the stored table has.
         lacking_until_ms: no event that is gone has a later time. None if all are there.
-        newest_missing_ms: such a time too, but as early as the checkpoints of the pipelines can prove it.
+        newest_missing_ms: also a time that no missing event exceeds, but as early as the checkpoints of the pipelines can prove
+            it.
     """
 
     table: SqlTable
@@ -44,7 +49,10 @@ class Events:
 def survey_events(
     settings: Settings, catalog: Catalog, name: str, stored_tables: Sequence[str], topic_ids: set[str]
 ) -> Events:
-    """Compare a table's log with the archive and its stored rows. ``topic_ids`` are those of its topic in checkpoints."""
+    """Compare a table's log with the archive and its stored rows.
+
+    ``topic_ids`` are the ids that checkpoints have for its topic.
+    """
     table = catalog.tables[name]
     log = read_logs(settings, [table.topic]).get(table.topic, Log())
     positions = sorted(

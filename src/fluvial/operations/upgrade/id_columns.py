@@ -1,8 +1,9 @@
 """Makes the ids in the rows of pipelines erasable.
 
-An erasure removes the rows of all tables in which the column with the name of a field has the id. But a pipeline may have
-stored that id under another name, as in the list of a `Top`. So the generated tables get a further column for each such field,
-with the field's name and a list of the values that the row has from it.
+The conversion of the pipelines of releases up to 0.6 into views copies their rows into generated tables. An erasure removes the
+rows of all tables in which the column with the name of a field has the id. But a pipeline may have stored that id under another
+name, as in the list of a `Top`. So the generated tables get a further column for each such field, with the field's name and a
+list of the values that the row has from it.
 """
 
 from collections import defaultdict
@@ -37,7 +38,7 @@ class IdColumns:
 
     @property
     def stored_names(self) -> dict[str, str]:
-        """The other names of the columns whose own name a list needs."""
+        """The names under which columns are stored if a list takes their own name, by that own name."""
         return {name: f"stored_{name}" for name in self.types if name in self.by_field}
 
     @property

@@ -1,4 +1,8 @@
-"""Finds what a deployment has left of pipelines, without reading their rows. The functions block."""
+"""Finds what a deployment has left of the pipelines of releases up to 0.6, without reading their rows. The functions block.
+
+`fluvial apply` converts these leftovers into views and tables: the states of pipelines in checkpoints, their Cassandra tables,
+and the topics of lookups.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -31,8 +35,9 @@ class Leftovers:
 
     Attributes:
         is_upgraded: whether the services are of this release already, because a view is declared after the upgrade.
+        states: the states of pipelines in the checkpoints.
         tables: the driver's description of each Cassandra table of a pipeline, by name.
-        filled_names: those of the tables that have rows.
+        filled_names: the names of the tables that have rows.
         successors: the declared views with the name of a pipeline.
         lookups: the logs of lookups by their topics, as far as no table has got their versions.
     """
@@ -70,7 +75,7 @@ class Leftovers:
 
 
 def find_leftovers(settings: Settings, catalog: Catalog, session: Any) -> Leftovers | None:
-    """Return None if nothing needs a conversion. Raises a `FluvialError` if a server does not answer."""
+    """Return what needs a conversion, or None. Raises a `FluvialError` if a server does not answer."""
     keyspace = settings.cassandra.keyspace
     tables = list_pipeline_tables(session, keyspace)
     # Only this release stores declarations, and not before the states of pipelines are gone.

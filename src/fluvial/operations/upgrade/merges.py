@@ -1,4 +1,9 @@
-"""Derives from the SQL of a view how each column can continue a stored value."""
+"""Derives from the SQL of a view how each column can continue a value that its pipeline of an earlier release has stored.
+
+If events are gone, the converted view merges a stored value with its own result over the remaining events. A `Merge` says how,
+such as by a sum, a maximum or a weighted mean. The kind "keep" leaves the stored value as it is. A "traced" column is the
+expression that computes it, as a DuckDB syntax tree.
+"""
 
 from collections.abc import Collection, Mapping
 
@@ -32,7 +37,7 @@ _KINDS: Mapping[str, MergeKind] = {
 class MergeFinder:
     """Looks at the traced columns of a view that its pipeline has had too.
 
-    ``times`` are the columns of its inputs with the time of an event or window, and ``required`` those that are never null.
+    ``times`` are the columns of its inputs with the time of an event or window, and ``required`` the columns that are never null.
     """
 
     def __init__(self, columns: Mapping[str, Tree], times: Collection[str], required: Collection[str]) -> None:

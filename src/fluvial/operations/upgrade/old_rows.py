@@ -1,4 +1,8 @@
-"""Reads what pipelines have stored into DuckDB: their Cassandra tables, and the versions of lookups. The functions block."""
+"""Reads what pipelines have stored into DuckDB: their Cassandra tables, and the versions of lookups. The functions block.
+
+The conversion of the pipelines of releases up to 0.6 into views copies these rows into tables. `START` is the column with the
+start of a row's window.
+"""
 
 # ruff: noqa: S608 -- all names are quoted
 
@@ -54,7 +58,7 @@ class OldRows:
     Attributes:
         table: its quoted name.
         types: the SQL type of each column.
-        primary_key: that of the Cassandra table, without the time bucket.
+        primary_key: the primary key of the Cassandra table, without the time bucket.
     """
 
     table: str

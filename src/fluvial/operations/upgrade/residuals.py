@@ -1,5 +1,8 @@
 """Computes the carried rows of a view: what its pipeline's stored rows have beyond the baseline.
 
+A pipeline of a release up to 0.6 is converted into a view, which adds these rows (the "residuals") to its own result, in place of
+the events that are gone. A `Carry` says how, with a `Merge` for each column, and this module inverts those merges.
+
 The baseline is the result of the view's query over the remaining events that the pipeline has processed. In the SQL here,
 ``old`` is a stored row, and ``base`` is its baseline, or null.
 """
@@ -71,7 +74,10 @@ def store_residuals(
 
 
 def _lacks_events(carry: Carry, *, is_rollup: bool) -> str:
-    """A baseline can also have more events: late ones that were never repaired, or the open windows of a rollup's input."""
+    """Return the SQL condition that the baseline of a stored row lacks some of its events.
+
+    A baseline can also have more events: late ones that were never repaired, or the open windows of a rollup's input.
+    """
     conditions = [f"{_base(START)} IS NULL"]
     counts = [name for name, merge in carry.merges.items() if merge.kind == "count"]
     if carry.shape == "latest":

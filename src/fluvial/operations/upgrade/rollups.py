@@ -1,4 +1,9 @@
-"""Lets a rollup continue whose view reads the events itself, although its stored rows only have the final rows of its source."""
+"""Handles the rollups that need special care when the pipelines of releases up to 0.6 are converted into views.
+
+Such a rollup has only got the final rows of its source pipeline, whereas its view may compute the source from the events itself.
+To compare the two, the source's open windows are left out of the view's query. For the shipped hashtag views, the open minutes
+are added to the stored hours instead. `OldRows` are the stored rows of a pipeline, in DuckDB.
+"""
 
 # ruff: noqa: S608 -- all names are quoted
 

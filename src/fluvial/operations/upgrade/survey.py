@@ -1,7 +1,13 @@
-"""Plans a conversion. It changes nothing on any server, and leaves the rows of the new tables in a local database.
+"""Plans the conversion of the pipelines of releases up to 0.6 into views.
+
+It changes nothing on any server, and leaves the rows of the new tables in a local database.
 
 Each pipeline continues as the view with its name. Its stored rows are copied into a table NAME_history. If events are gone,
-a table NAME_carried gets what they have added to each row; see `carried_rows`.
+a table NAME_carried gets what they have added to each row, and the view adds these "carried" rows to its own result.
+
+The "baseline" is the view's result over the remaining events, and the "residuals" are what the stored rows have beyond it. A
+`Carry` says how the view merges each column. Its `Cutoff` is the time up to which late events are ignored, because they may
+repeat missing ones. A column is "partial" if it still misses deleted events.
 """
 
 # ruff: noqa: S608 -- all names are quoted
@@ -99,7 +105,7 @@ class Survey:
         # By the name of a view: the columns that miss deleted events, although its rows are carried.
         self._partial_columns: dict[str, set[str]] = {}
         self._carried_views: list[str] = []
-        # Those of them that have got a table of carried rows.
+        # The carried views that have got a table of carried rows.
         self._carrying_views: set[str] = set()
         self._old_rows: dict[str, OldRows] = {}
         self._generation = max(
@@ -310,7 +316,10 @@ class Survey:
         return [one for one in view.upstream if one.name not in self._carrying_views]
 
     def _choose_cutoff(self, view: PlannedView, carry: Carry, residuals: str, *, reads_events: bool) -> Cutoff | None:
-        """Return None if late events need no care: repetitions count by definition, and no column depends on their order."""
+        """Return the cutoff of a view, or None if late events need no care.
+
+        They need none if repetitions count by definition, and no column depends on their order.
+        """
         events = [one for one in self._list_events(view) if any(one.read_offsets)]
         has_identity = any(one.table.identity for one in events)
         has_order = any(merge.kind in ("first", "last") for merge in carry.merges.values())
@@ -376,7 +385,7 @@ class Survey:
         return {name for name, tree in traced.items() if list_read_columns(tree) & partial_inputs}
 
     def _store_carried_rows(self, view: PlannedView, carry: Carry, residuals: str) -> None:
-        """Declare their table, and let the baselines of the view's readers see them."""
+        """Declare the table of a view's carried rows, and let the baselines of its readers see these rows."""
         types = {
             column.name: column.type
             for column in view.columns

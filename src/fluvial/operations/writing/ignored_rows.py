@@ -1,4 +1,4 @@
-"""Whether and why a table ignores rows of a statement."""
+"""Says whether and why a table can ignore rows of an ``INSERT`` or ``DELETE``, for the warnings of `fluvial sql`."""
 
 from fluvial.operations.writing.scripts import Delete, Insert
 

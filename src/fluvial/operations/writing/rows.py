@@ -1,7 +1,7 @@
-"""The rows that a statement writes, in the types of its table.
+"""Computes the rows that an ``INSERT`` or ``DELETE`` of `fluvial sql` writes, in the types of its table.
 
 DuckDB runs an ``INSERT`` on an empty table in memory, so matching of columns, defaults and casts are its own.
-Whatever reads stored rows is a query of the `Database`, within its limits.
+Whatever reads stored rows is a query of the `Database`, the engine that answers SQL over tables and views, within its limits.
 """
 
 import json
@@ -49,7 +49,7 @@ def compute_inserted_rows(
 
     Raises:
         StatementError: the source is invalid, or does not fit the table.
-        LimitError, TooMuchToReadError: see `Database.stream`.
+        LimitError, TooMuchToReadError: its query exceeds a limit.
     """
     try:
         # Only in an INSERT can a value be DEFAULT, and is each cast by itself. But there, no table or macro is known.
@@ -78,7 +78,7 @@ def find_deletions(delete: Delete, database: Database, options: Options, now_ms:
     instead, and no version.
 
     Raises:
-        StatementError, LimitError, TooMuchToReadError: see `Database.stream`.
+        StatementError, LimitError, TooMuchToReadError: its query is invalid, or exceeds a limit.
     """
     table = delete.table
     values = {
@@ -100,7 +100,7 @@ def find_deletions(delete: Delete, database: Database, options: Options, now_ms:
 def find_deleted_events(
     delete: Delete, source: DeletableEventsSource, database: Database, options: Options
 ) -> pa.Table:
-    """Return the `ID` and `POSITION` of each selected event. It raises the same errors."""
+    """Return the `ID` and `POSITION` of each selected event. It raises the errors of `find_deletions`."""
     options = replace(options, sources={raw_name(delete.table.name): source})
     return _select_deleted(delete, [f"{delete.alias}.{name}" for name in (ID, POSITION)], database, options)
 
@@ -156,7 +156,7 @@ def _format_default(local: Any, field: EventField) -> str:
 
 
 def _refuse_unknown_members(local: Any, insert: Insert) -> None:
-    """A cast to a struct drops the members that it lacks, but a cast to JSON keeps them."""
+    """Refuse struct values with undeclared members. A cast to the struct drops these, so it casts to JSON instead."""
     columns = insert.table.columns
     names = [column.name for column in columns if "STRUCT(" in column.type]
     if not names:

@@ -1,4 +1,7 @@
-"""Divides a text into queries, inserts and deletes. A mistake in its form is found before any statement runs."""
+"""Divides the text of `fluvial sql` into queries, inserts and deletes, and finds mistakes in its form before any of them runs.
+
+"Common tables" are the ``WITH`` clause of a statement.
+"""
 
 import json
 from collections.abc import Sequence

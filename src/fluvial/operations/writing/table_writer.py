@@ -1,4 +1,8 @@
-"""Checks the rows of a statement like those of an import, and publishes them if all are valid."""
+"""Runs the ``INSERT`` and ``DELETE`` statements of `fluvial sql`, by publishing records to the topic of the table.
+
+The rows of a statement are checked like those of an import, and only published if all are valid. They are then compared with the
+rows that the table had before, to tell the user which ones it ignores or refuses. A ``DELETE`` of events writes marks instead.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -112,7 +116,7 @@ class TableWriter:
         Raises:
             StatementError: it is invalid, or one of its rows is. Nothing has been written.
             PublishError: a row was not acknowledged.
-            FluvialError: see `Database.stream`; or the table's topic or schema is missing.
+            FluvialError: its query fails, or the table's topic or schema is missing.
         """
         if isinstance(statement, Delete) and not statement.table.primary_key:
             return self._delete_events(statement, options)
@@ -202,7 +206,7 @@ class TableWriter:
 
 
 def _find_resets(statement: Insert | Delete, rows: pa.Table) -> Mask:
-    """Return which rows of a statement make their keys forget their versions; see `find_deletions`."""
+    """Return which rows of a statement reset the version of their key: the deletions of rows with a version in the future."""
     if isinstance(statement, Insert):
         return np.zeros(len(rows), np.bool_)
     is_reset: Mask = rows[RESETS_VERSION].to_numpy()
@@ -212,7 +216,10 @@ def _find_resets(statement: Insert | Delete, rows: pa.Table) -> Mask:
 def _predict_result(
     statement: Insert | Delete, prior_rows: PriorRows | None, batches: Sequence[EncodedEvents], decoder: Decoder
 ) -> WriteResult:
-    """Writing must work without access to the stored table, so then there is only a warning."""
+    """Return how many of the published rows change the table, and raise a `StatementError` if it refuses any.
+
+    Writing must work without access to the stored table, so then there is only a warning.
+    """
     total = sum(map(len, batches))
     name = statement.table.name
     if prior_rows is None or not may_ignore_rows(statement):

@@ -91,8 +91,8 @@ class StateLoader:
         tables: after `load`, the partitions of their tables, by name.
         is_divided: whether `divide` has moved the stages, so that they are no longer those of the ``tables``.
         later_erasures: the erasure marks that its views have yet to get, by table.
-    rows: collects the rows that the views compute.
-    settler: after `load`, holds and runs the stages.
+        rows: collects the rows that the views compute.
+        settler: after `load`, holds and runs the stages.
     """
 
     settler: Settler

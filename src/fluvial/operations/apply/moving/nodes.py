@@ -131,7 +131,7 @@ class PartMove:
     def finish(self, old: Part, readers: Sequence[Part]) -> None:
         """Finish the last pass: check merges, exchange partial rows, and move alerts.
 
-        ``readers`` are the last parts of the views that need it.
+        ``readers`` are the parts of all views that include this plan.
         """
         view = self.new.view
         merges = list(filter(self._is_exact_merge, range(len(view.nodes))))

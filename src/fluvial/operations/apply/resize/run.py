@@ -63,7 +63,7 @@ class Move:
     Attributes:
         seal: the number of its seals and seeds.
         grown_topics: the topics that have more partitions than the state.
-    replaced: the present tasks, which it loads and seals.
+        replaced: the present tasks, which it loads and seals.
     """
 
     def __init__(self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, registry: Registry) -> None:

@@ -36,7 +36,7 @@ from fluvial.stream_apps.plan.views.step import TABLE_PREFIX
 class WaitForWorkers(Step[Run]):
     """Returns when the workers have caught up with the rebuilt tables and views.
 
-    If ``written_views`` names any views, only their tables get the marks that make views refresh; otherwise all tables do.
+    If this process does their work, its sink begins with only the ``written_views``, or with all views if none are named.
     """
 
     rebuilt: Rebuilt

@@ -1,4 +1,9 @@
-"""Finds the rows of an id in stored tables, and removes the files that workers have replaced at an `ErasureMark`."""
+"""The part of `fluvial erase` that reads checkpoints, and removes the files that workers have replaced at an erasure mark.
+
+`CheckpointedRows` finds the rows of an id in the stored tables, and the places that a mark does not reach. A "component" is the
+state of one table or view in a checkpoint. A table's "history" is its metadata, such as its horizon and the columns of each
+period. A "fork" is a view's own copy of a table's rows.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -98,7 +103,7 @@ class CheckpointedRows:
         return max((history.horizon_ms for history in self._list_histories(table)), default=0)
 
     def find_event_base(self, table: SqlTable) -> int:
-        """Return the `TableHistory.event_base` of a routed table."""
+        """Return the number that a routed table adds to the offsets of its records to number its events."""
         return max((history.event_base for history in self._list_histories(table)), default=0)
 
     def read_rows(self, table: SqlTable, subject: Subject) -> Iterator[pa.Table]:

@@ -1,4 +1,9 @@
-"""Turns the events that a ``DELETE`` has selected into the marks that remove exactly these. It only reads the table's files."""
+"""Turns the events that a ``DELETE`` has selected into the marks that remove exactly these. It only reads the table's files.
+
+A mark names events by their offsets where these are known, and otherwise by hashes of their values. "Lasting" marks always use
+values, so that a rebuild can repeat them after the offsets have changed. `ID` is the id of a stored event, and `POSITION` its
+time.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -15,7 +20,7 @@ from fluvial.stream_apps.views.storage.changes import is_among_sorted, numbers_o
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows
 from fluvial.stream_apps.views.tables.events import offset_of_event, partition_of_event
 
-# They take 800 kB, and Kafka's usual limit of a record is 1 MB.
+# This many events take 800 kB, and Kafka's usual limit of a record is 1 MB.
 EVENTS_PER_MARK = 100_000
 # A worker has the removed rows of one mark in memory.
 ROW_BYTES_PER_MARK = 16 << 20
@@ -36,7 +41,7 @@ class DeletedEvents:
         self._ids = np.sort(numbers_of(selected, ID))
 
     def list_marks(self) -> list[tuple[int, DeletionMark]]:
-        """Return each mark after the number of its partition.
+        """Return pairs of a partition's number and a mark for it.
 
         Raises:
             DeletionError: no mark can tell a selected event from another.
@@ -91,6 +96,7 @@ class DeletedEvents:
         )
 
     def _name_by_values(self, events: pa.Table, column_choices: Sequence[list[str]]) -> DeletionMark | None:
+        """Return a mark with hashes of the first set of columns that matches no unselected event; None if no set does."""
         own_ids = np.sort(numbers_of(events, ID))
         for columns in filter(None, column_choices):
             hashes = [
@@ -106,7 +112,7 @@ class DeletedEvents:
         return None
 
     def _list_column_choices(self) -> list[list[str]]:
-        """The fewer columns a mark depends on, the fewer edits concern it."""
+        """Return the sets of columns to try for hashes, the smallest first: fewer edits then concern the mark."""
         table = self._table
         names = [column.name for column in table.columns]
         periods = [period for partition in self._partitions for period in partition.table.history.periods]

@@ -1,4 +1,8 @@
-"""What an erasure can do about the results of expired events. Nothing says any more whose events these were."""
+"""Erases an id from the results of expired events, as far as that is possible, and reports what remains.
+
+Frozen rows that have the id in a column are deleted. But the id's share in other rows and totals cannot be taken out, because
+nothing says any more whose events these were. `fluvial erase` lists such places as `Remaining`.
+"""
 
 import asyncio
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -53,7 +57,7 @@ def delete_frozen_rows(settings: Settings, view: PlannedView, table: SubjectView
                     table.delete_rows(rows.select([*layout.partition_key, *layout.clustering, VERSION]).to_pylist())
 
     def delete_from_history() -> None:
-        """If Cassandra has lost some of the rows, `fluvial apply` would bring them back."""
+        """Also search the saved rows and the result topic. `fluvial apply` would restore rows that Cassandra has lost."""
         history = read_declared_history(settings, open_storage(settings, KafkaAdmin.connect(settings.kafka)), layout)
         if history.saved.layout == layout:
             with history.open_rows() as parts:
@@ -66,7 +70,11 @@ def delete_frozen_rows(settings: Settings, view: PlannedView, table: SubjectView
 def list_frozen_remains(
     view: PlannedView, field: str, horizons: Mapping[str, int], expiring_tables: Collection[str], now_ms: int
 ) -> Iterator[Remaining]:
-    """Yield what a view may keep of an id's expired events. ``horizons`` has those of its tables; see also `ErasureMark`."""
+    """Yield what a view may keep of an id's expired events.
+
+    ``horizons`` has the horizon of each of its tables, and ``expiring_tables`` are the tables with a retention that get the
+    erasure mark.
+    """
     first_nodes = {stateful.node: stateful for part in view.parts for stateful in list_first_stateful_nodes(part)}
     stateful_nodes = [
         stateful for stateful in first_nodes.values() if stateful.list_erasable_columns(field, expiring_tables)

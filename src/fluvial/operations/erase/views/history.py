@@ -1,4 +1,4 @@
-"""Erases the history of a view from its result topic and its archives.
+"""Erases the history of a view, which is all but its current rows, from its result topic and its archives.
 
 An expression can turn a person's data into any value, so no search would find all of it. But once workers have published an
 erasure, the current rows are free of it. So every other record is outdated, and goes:
@@ -112,7 +112,7 @@ def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Itera
 
 
 class ResultVersions:
-    """The versions of the rows in a result topic."""
+    """The keys and versions of the records in a result topic, in DuckDB, from which it finds the outdated ones."""
 
     def __init__(self, topic: str, layout: ViewLayout, decoder: Decoder, database: Any) -> None:
         self.topic = topic
@@ -126,7 +126,7 @@ class ResultVersions:
         self._insert(_KAFKA, records.partition, self._decode(records))
 
     def find_outdated(self) -> OffsetBitmaps:
-        """Return the outdated ones among them."""
+        """Return the offsets of the outdated records in Kafka."""
         return self._select_outdated(_KAFKA)
 
     def erase_archived(self, place: Place) -> None:

@@ -3,7 +3,11 @@
 mark      each task of the tables gets an `ErasureMark`, behind all records that were searched
 (wait)    workers remove the rows there, and sinks write the consequences
 finish    all but the current rows are erased from result topics and archives; see `history`
-remove    the files that workers have replaced are deleted; see `stored_rows`
+remove    the files that workers have replaced are deleted; see `checkpointed_rows`
+
+Before that, `find` searches the tables and views, and `remaining` finally lists where the id may stay. The "subject" is the ids
+with their field. A "marked" table may have, or may have had, an id. A view is "awaited" if workers can erase it now. A "series"
+is a key of a view in the catalogue of series.
 """
 
 import asyncio
@@ -86,8 +90,9 @@ class ViewErasure:
     Attributes:
         awaited: the views that must have published the erasure before `finish`.
         awaited_tables: the tables whose checkpoints must have passed the marks by then.
-        event_numbers: those of the id's records in each task of a routed table, after `mark`.
-        earlier_versions: for each table in which a row can have had another id, by its topic. They must see the id's records.
+        event_numbers: the event numbers of the id's records in each task of a routed table, after `mark`.
+        earlier_versions: a collector of primary keys for each table in which a row can have had another id, by its topic. The
+            search must pass it the id's records.
         scope: the mark, and the tables that `find` has searched.
     """
 
@@ -107,7 +112,7 @@ class ViewErasure:
         self._bounds: Bounds = {}
         # The tables that may have, or may have had, the id.
         self._marked: list[SqlTable] = []
-        self._expiring_tables: list[str] = []  # see `ErasureMark`
+        self._expiring_tables: list[str] = []  # the marked tables whose events expire
         self._mark_offsets: dict[PartitionId, int] = {}
         # The deployed views whose rows may have, or may have had, something of the id.
         self._affected: list[PlannedView] = []
@@ -435,7 +440,10 @@ class ViewErasure:
         }
 
     async def _mark_origin(self, table: SqlTable, mark: ErasureMark) -> None:
-        """Write the marks for `changes.views.corrections`. They come last, so a task that is past them has had its own."""
+        """Write marks into the own topic of a routed table, from which a rebuild repeats the erasure.
+
+        They come last, so a task that is past them has had its own mark.
+        """
         plan = self._catalog.plans()[table.task_topic]
         records = [mark.as_record(plan, partition) for partition in self._bounds[table.topic]]
         async with open_publisher(self._settings.kafka) as publisher:
@@ -444,6 +452,7 @@ class ViewErasure:
     async def _mark_tasks(
         self, table: SqlTable, mark: ErasureMark, matcher: RecordMatcher
     ) -> list[tuple[PartitionId, I64]]:
+        """Write the mark into each task, and return the id's records that precede it and may not have been searched."""
         topic = table.task_topic
         plan = self._catalog.plans()[topic]
         arrivals: list[tuple[PartitionId, I64]] = []

@@ -1,8 +1,10 @@
 """Erases an id from the saved rows of views.
 
 Once a view has published an erasure, its current rows are free of the id. So a merge of all files removes it from every column.
-If the saved rows cannot follow the view, only the rows that have the id itself can be found.
-Optional ones are discarded then, because no scan could use them. Otherwise they stay, so that an erasure slows no scan down.
+If the saved rows cannot be brought up to date with the view, only the rows that have the id itself can be found.
+
+Saved rows are "optional" if the view's events do not expire, so that they only speed up scans. Optional rows that cannot be
+brought up to date are discarded, because no scan could use them. Otherwise they stay, so that an erasure slows no scan down.
 """
 
 from collections.abc import Iterator, Sequence
@@ -47,7 +49,7 @@ class SavedRowErasure:
             yield from self.delete_rows()
 
     def delete_rows(self) -> Iterator[Remaining]:
-        """Delete the rows with the id, of a view that has not published it."""
+        """Delete the rows with the id, of a view that has not published the erasure."""
         if ViewFolder(self._storage, self._view).is_optional:
             self.discard_optional_rows()
             return

@@ -1,7 +1,8 @@
-"""The rows of an id in the tables of views.
+"""Finds and deletes the rows of an id in the Cassandra tables of views, and its keys in the catalogue of series.
 
-Workers delete those of declared views, because only they know all rows that are derived from the id. A deletion from outside
-could also hide a row that they consider written. Frozen rows, and tables that no view writes any more, are cleaned here.
+The `Subject` has the ids of `fluvial erase` and their field. Workers delete the rows of declared views, because only they know
+all rows that are derived from the id. A deletion from outside could also hide a row that they consider written. Frozen rows, and
+tables that no view writes any more, are cleaned here.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -34,7 +35,7 @@ def find_rows_with_id(cells: pa.Table, columns: Iterable[str], subject: Subject)
 
 
 class SubjectView:
-    """One table of the session's keyspace, whose ``columns`` can have the id. Blocking; raises the driver's errors."""
+    """The Cassandra table of one view, whose ``columns`` can have the id. Blocking; raises the driver's errors."""
 
     def __init__(self, session: Any, layout: ViewLayout, columns: Sequence[str], subject: Subject) -> None:
         self._session = session
@@ -44,7 +45,7 @@ class SubjectView:
 
     @property
     def can_have_id(self) -> bool:
-        """Whether any of its columns can."""
+        """Whether any of its columns can have the id."""
         return bool(self._columns)
 
     def find_rows(self) -> list[dict[str, Any]]:
@@ -52,7 +53,7 @@ class SubjectView:
         return [row for cells in self.scan_rows(()) for row in cells.to_pylist()]
 
     def scan_rows(self, columns: Iterable[str]) -> Iterator[pa.Table]:
-        """Like `find_rows`, in parts and with further cells."""
+        """Yield the rows with the id in parts, with their primary keys, their versions and some further columns."""
         if not self._columns:
             return
         for cells in scan_versions(self._session, self._session.keyspace, self._layout, [*self._columns, *columns]):
@@ -63,7 +64,7 @@ class SubjectView:
         return cells.filter(find_rows_with_id(cells, self._columns, self._subject))
 
     def delete_rows(self, rows: Iterable[Mapping[str, Any]]) -> None:
-        """Delete the stored versions of such rows. A view that is declared again continues with higher ones."""
+        """Delete the stored versions of rows from `find_rows`. A view that is declared again continues with higher ones."""
         primary_key = (*self._layout.partition_key, *self._layout.clustering)
         where = " AND ".join(f"{protect_name(name)} = ?" for name in primary_key)
         table = f"{protect_name(self._session.keyspace)}.{protect_name(self._layout.name)}"
@@ -96,7 +97,7 @@ class SubjectView:
         }
 
     def delete_series(self, series: Mapping[str, int]) -> None:
-        """Delete such entries."""
+        """Delete the entries that `find_series` or `find_computed_series` has returned."""
         for text, last_ms in series.items():
             # The catalogue writes first hours with small positive timestamps, which the deletion must cover too.
             delete_series(self._session, self._session.keyspace, self._layout.name, text, max(last_ms, 365 * DAY_MS))

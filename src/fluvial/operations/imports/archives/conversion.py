@@ -32,7 +32,7 @@ _WORKSPACE_MB = 256
 
 
 def open_import_workspace() -> Workspace:
-    """Return a workspace that only provides the Arrow types of columns. An import stores no rows in it."""
+    """Return a storage workspace that only provides the Arrow types of columns. An import stores no rows in it."""
     return open_workspace("", _WORKSPACE_MB, _WORKSPACE_MB)
 
 

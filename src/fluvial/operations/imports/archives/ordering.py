@@ -17,7 +17,7 @@ from fluvial.base.formats.columnar.records import I64, Spans
 class TimedRecords:
     """The keys and values of n records, and the ``timestamps`` (epoch ms) of the archived records that they repeat.
 
-    ``headers`` has the values of all `ROW_HEADERS`.
+    ``headers`` has the values of the Kafka headers that belong to each row, by header name.
     """
 
     keys: Spans
@@ -53,7 +53,7 @@ def merge_partitions(partitions: Iterable[Iterator[TimedRecords]]) -> Iterator[T
 
 
 def _with_ascending_timestamps(batches: Iterator[TimedRecords]) -> Iterator[TimedRecords]:
-    """A broker's clock can go back, and offsets decide within a partition."""
+    """Raise timestamps so that they ascend. A broker's clock can go back, and offsets decide within a partition."""
     latest = 0
     for batch in filter(len, batches):
         timestamps = np.maximum.accumulate(np.maximum(batch.timestamps, latest))

@@ -1,4 +1,8 @@
-"""Reads an archived topic as the records to publish to a table. It needs the registry, but not Kafka."""
+"""Reads an archived topic as the records to publish to a table. It needs the registry, but not Kafka.
+
+`fluvial import` reads the archive twice. The first pass verifies the files, and collects the marks of deletions and erasures. The
+second leaves out the records that these remove, converts the others to the table's schema, and merges the partitions by time.
+"""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -52,7 +56,7 @@ class ArchiveReader:
 
     Attributes:
         removed: the records that `read` has left out, because they were deleted, erased or sent again.
-        read_offsets: how many offsets both have passed, for a report of the progress.
+        read_offsets: how many offsets the two passes have read, for a report of the progress.
     """
 
     def __init__(

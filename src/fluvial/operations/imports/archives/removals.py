@@ -1,6 +1,9 @@
 """Finds the archived records that no longer count: deleted and erased ones, and dead letters that were sent again.
 
 Marks and redriven records follow the records that they concern, so `Removals.learn` must see all records first.
+
+A deletion mark names events by their offsets or by hashes of their values. A "lasting" mark always uses values, and is in the
+table's own topic even if the table has a router. A statement is "unusable" if its marks cannot be applied to the importing table.
 """
 
 import re
@@ -62,7 +65,7 @@ class Removals:
         self._erased = history.erased
         self._undone_statements = history.undone_statements
         self._places = {deletion.statement: deletion.place for deletion in history.deletions}
-        # Each with its timestamp. They name events by their values, and concern all partitions.
+        # The lasting marks, each with its timestamp. They name events by their values, and concern all partitions.
         self._lasting_deletions: list[tuple[DeletionMark, int]] = []
         # The next two are by partition, and then by the offset of the mark.
         self._deletions: dict[int, dict[int, DeletionMark]] = defaultdict(dict)
@@ -90,7 +93,7 @@ class Removals:
 
     @property
     def unusable_statements(self) -> set[str]:
-        """The ids of the others whose marks it has seen."""
+        """The ids of the ``DELETE`` statements whose marks it has seen, but cannot apply."""
         return (self._unusable_statements | self._unusable_lasting_statements) - self.applied_statements
 
     @property
@@ -177,7 +180,7 @@ class Removals:
             self._unusable_lasting_statements.add(mark.statement)
 
     def _learn_redrives(self, records: RecordColumns) -> None:
-        """A record that has failed may be valid by now. It would then count besides its redrive."""
+        """Note the records that were redriven. Such a record may be valid by now, and would then count twice."""
         origins = header_values(records, FROM_HEADER)
         if origins is None:
             return

@@ -78,7 +78,10 @@ class ArchiveImport:
         self._is_deployed = self._shape is not None and self._shape.id == archive.topic_id
 
     def run(self, rejected: RejectedFile, protect: Callable[[], str] = str) -> ArchiveSummary:
-        """Publish the records, and note those that the table would refuse in a file. For ``protect``, see `import_files`."""
+        """Publish the records, and note those that the table would refuse in a file.
+
+        ``protect`` is called before the first record is published, and returns the id by which an undo finds the records, if any.
+        """
         with closing(rejected), ConflictCheck(self._settings, self._catalog, self._into.topic) as check:
             summary = self._import(
                 lambda batches: asyncio.run(self._publish(batches, protect(), check)), rejected.write
@@ -176,7 +179,10 @@ class ArchiveImport:
         )
 
     def _refuse_new_private_fields(self) -> None:
-        """Archived values have their pseudonyms, so applying the rules again would give them others."""
+        """Refuse privacy rules that the archived topic lacks.
+
+        The import applies no rules, because archived values have their pseudonyms already, and would get others.
+        """
         gateway = self._settings.gateway
         for name, setting in (("pseudonyms", gateway.pseudonyms), ("dropped_fields", gateway.dropped_fields)):
             fields = set(fields_of_topic(setting, self._into.topic)) - set(
@@ -190,7 +196,10 @@ class ArchiveImport:
                 )
 
     def _require_readable(self, survey: ArchiveSurvey) -> None:
-        """The deployment's own topic may well have a range of dead letters. In another, they suggest the wrong registry."""
+        """Refuse an archive with no valid records, or a foreign one with more invalid than valid records.
+
+        The deployment's own topic may well have a range of dead letters. In another, they suggest the wrong registry.
+        """
         tolerated = survey.valid if not self._is_deployed or not survey.valid else survey.invalid
         if survey.invalid <= tolerated:
             return
