@@ -1,1 +1,1 @@
-"""Moves the state of tables and views to new logs, for a restore or a resize. It knows nothing of servers."""
+"""Moves the state of tables and views into other tasks or onto new logs, for a restore or a resize. It uses no server."""

@@ -191,7 +191,7 @@ class ContinuedViews:
         self._report(ProgressUpdate.finished(self._source.title, "the rows of its views are published"))
 
     async def _publish_view(self, view: PlannedView, writers: TopicEncoders, publisher: Publisher) -> None:
-        """Each part is read and encoded while the one before is published."""
+        """Publish the rows of a view in parts. Each part is read and encoded while the one before is published."""
         parts = self._encode_rows(view, writers)
         deliveries = []
         row_count = 0
