@@ -120,13 +120,7 @@ class FunctionDescriber:
     def _name_object(self, value: Any) -> str:
         """Return the full name of a class or function, or of another object's class."""
         named = value if hasattr(value, "__qualname__") else type(value)
-        module = self._name_module(str(getattr(named, "__module__", "")), named.__qualname__)
-        return f"{module}.{named.__qualname__}"
-
-    def _name_module(self, module: str, qualified_name: str) -> str:
-        """Return the name under which a module is described."""
-        del qualified_name
-        return module
+        return f"{getattr(named, '__module__', '')}.{named.__qualname__}"
 
     def _list_decorators(self, node: ast.Lambda | ast.FunctionDef) -> list[ast.expr]:
         return node.decorator_list if isinstance(node, ast.FunctionDef) else []

@@ -95,7 +95,6 @@ class TableStep(Step):
     starter = "fluvial.stream_apps.views.deployment.table_starter:TableStarter"
     guess_check = "fluvial.stream_apps.views.routing.guesses:refuse_misrouted"
     graph = _GRAPH
-    needs_ticks = False
     table: SqlTable
 
     @property
@@ -134,7 +133,6 @@ class ViewStep(Step):
     graph = _GRAPH
     #: Whether it is the replaced version of the view, which runs until the new one has caught up.
     is_replaced = False
-    needs_ticks = False
     can_be_isolated = True
     view: PlannedView
     place: str

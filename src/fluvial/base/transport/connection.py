@@ -309,8 +309,6 @@ def oauth_tokens(kafka: KafkaSettings) -> "KafkaTokens | None":
     """Return the source of OAUTHBEARER's tokens, None with other mechanisms."""
     if not _uses_sasl(kafka) or kafka.sasl_mechanism != "OAUTHBEARER":
         return None
-    from fluvial.base.transport.connection import kafka_tokens
-
     return kafka_tokens(kafka)
 
 

@@ -36,7 +36,7 @@ def send(views):
     flows = []
     for offset, record in enumerate(bundled.encode(schema_id=1).records):
         events = decoder.decode(columns_of("topic", 0, [PlainRecord(offset, 0, None, record.value, ())], offset + 1))
-        batch = SimpleNamespace(events=events, kind=np.zeros(1), offset=np.array([offset]))
+        batch = SimpleNamespace(events=events, kind=np.zeros(1), offset=np.array([offset]), topic="topic", partition=0)
         flows.append(SimpleNamespace(batch=batch, records=batch))
     return flows
 
