@@ -1,4 +1,8 @@
-"""A dict for states that are stored as JSON. A checkpoint only encodes and writes the chunks in which items have changed."""
+"""A dict for states that are stored as JSON. A checkpoint only encodes and writes the chunks in which items have changed.
+
+A chunk here is a group of up to `CHUNK_ITEMS` items, whose JSON text is cached. `join_blocks` makes each text a block of an
+array. Blocks are the unit in which a checkpoint compares an array with the previous one, and stores it.
+"""
 
 import json
 from collections.abc import Iterable, Iterator, MutableMapping, Sequence
@@ -72,7 +76,7 @@ class ChunkedDict[K, V](MutableMapping[K, V]):
 
 
 def join_blocks(texts: Sequence[bytes]) -> NDArray[np.uint8] | Blocks:
-    """Return texts as one array of a state. If that is large, each is a block."""
+    """Concatenate texts into one array of bytes for a checkpoint. If the array is large, each text becomes a block."""
     array = np.frombuffer(b"".join(texts), np.uint8)
     if len(array) <= BLOCK_BYTES:
         return array

@@ -1,4 +1,9 @@
-"""Follow one component of the checkpoints of a topic, outside a worker. Each record of the checkpoint topic is read once."""
+"""Follow one component of the checkpoints of a topic, outside a worker. Each record of the checkpoint topic is read once.
+
+A component is the state of one table or view in a checkpoint. In the checkpoint topic, a checkpoint consists of chunks (records
+with the bytes of its arrays) and a manifest (a later record that lists them). A source partition is a partition of the topic that
+the worker processes, and a ``place`` names such a partition and a generation. Readers of stored tables use this module.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -10,9 +15,10 @@ from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, StoredManifest, group_by_place, read_snapshots
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
 
-# Only a later manifest says whose a chunk is. Beyond so many bytes, chunks are dropped, and the needed ones read again.
+# Only a later manifest says to which component a chunk belongs. Beyond this many buffered bytes, the values of chunks are
+# dropped, and the needed ones are read again.
 MAX_BUFFERED_BYTES = 64 << 20
-# Of each partition: the two of its owner, and the two of a previous owner.
+# The manifests to keep for each source partition: two of the worker that owns it, and two of a previous owner.
 MAX_MANIFESTS = 4
 
 
@@ -32,7 +38,7 @@ class StoredComponent(NamedTuple):
 
     @property
     def progress(self) -> tuple[int, int, int]:
-        """Orders the checkpoints of a partition."""
+        """A sort key by which the newest checkpoint of a partition is the greatest."""
         return self.values["generation"], self.values["next_offset"], self.offset
 
 
@@ -60,7 +66,11 @@ class ComponentFollower:
         self._partitions: dict[int, _Partition] = {}
 
     def poll(self, end_offsets: Mapping[int, int], check: Callable[[], None]) -> dict[int, list[StoredComponent]]:
-        """Read partitions of the checkpoint topic. Return the checkpoints of each source partition, the newest first."""
+        """Read partitions of the checkpoint topic. Return the checkpoints of each source partition, the newest first.
+
+        ``end_offsets`` has the end of each partition to read. ``check`` is called for each record, and may raise to stop the
+        read.
+        """
         partitions = {number: self._partitions.pop(number, _Partition()) for number in end_offsets}
         outdated = {number: one for number, one in partitions.items() if one.next_offset < end_offsets[number]}
         self._read_news(outdated, check)
@@ -74,7 +84,7 @@ class ComponentFollower:
         return {source: stored for one in partitions.values() for source, stored in one.components.items()}
 
     def load(self, number: int, candidates: Iterable[StoredComponent]) -> dict[str, Any]:
-        """Return the snapshot of the first undamaged one of some checkpoints, in a partition of the checkpoint topic."""
+        """Return the state in the first undamaged candidate. ``number`` is their partition of the checkpoint topic."""
         records = self._partitions[number].records
         for place, listed, _ in candidates:
             offsets = {key: records[key].offset for key in listed.keys(place)}

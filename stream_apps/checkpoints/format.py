@@ -1,6 +1,10 @@
-"""The binary format of checkpoints.
+"""The binary format of checkpoints: encodes and decodes manifests, and the blocks of arrays.
 
-Blocks are compressed with zstd (level 1). Tables of small integers are first shuffled by column and byte, which halves their
+A snapshot (the state of a partition) has a component for each table and view, with plain JSON values and named arrays. Each array
+is cut into blocks of rows. A compressed block is stored in one or more numbered Kafka records, called chunks.
+
+Blocks are compressed with zstd (level 1). Arrays of small integers are first shuffled (regrouped by column and byte), which
+halves their
 size in the same time. A manifest locates the blocks of a snapshot. It has a digest of itself and of every stored block, so
 damaged data is never used.
 
@@ -74,12 +78,12 @@ class Manifest:
 
     @property
     def ledger(self) -> Mapping[str, Mapping[str, int]]:
-        """The ledger by view."""
+        """The counts of what has happened to the records, by view."""
         ledger: Mapping[str, Mapping[str, int]] = self.values.get("ledger", {})
         return ledger
 
     def array_bytes(self) -> int:
-        """Return the memory that its arrays take."""
+        """Return the bytes of memory that the checkpoint's arrays take once loaded."""
         return sum(stored.bytes for arrays in self.arrays.values() for stored in arrays.values())
 
     def chunks(self) -> set[int]:
@@ -100,7 +104,7 @@ def encode_manifest(m: Manifest) -> bytes:
 
 @lru_cache(16)
 def require_known_manifest(data: bytes, location: str) -> None:
-    """Raise `UnknownFormatError` for the manifest of a newer release. A damaged one passes."""
+    """Raise `UnknownFormatError` for the manifest of a newer release. A damaged manifest raises nothing."""
     try:
         if (text := _read_body(data, location)).startswith(b"{"):
             CHECKPOINT.parse(text, location)

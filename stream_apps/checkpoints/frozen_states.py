@@ -1,27 +1,32 @@
-"""Finds the frozen states of views in a snapshot. Nothing can compute them again, so the list of their table has them too."""
+"""Finds the frozen states of views in a worker's snapshot, and adds them to the stored form of their table.
+
+A frozen state is the state of a node after only the expired events. Nothing can compute it again, so the table list (the JSON
+file that describes a stored table, and outlives checkpoints) has it too. A component is the part of a snapshot for one table or
+view: a dict of plain values and named arrays. Frozen states are identified by the digest of their node.
+"""
 
 from collections.abc import Mapping
 from typing import Any
 
 from fluvial.stream_apps.checkpoints.snapshots import part_of, with_prefix
 
-# In a component with frozen states: their horizon, and from when each is complete, by the digest of its node.
+# Keys of a component with frozen states: their horizon, and the time from which each state is complete, by digest.
 FROZEN_AT = "frozen_at"
 FROZEN_NODES = "frozen_steps"
-# The digests of those that began after events had expired, and in which no time tells the complete rows from the others.
+# The digests of the states that began after events had expired, and in which no time tells the complete rows from the others.
 LATE_NODES = "late_steps"
-# By digest: what each holds, as the JSON of a `FrozenContents`, unless only an equal node can use it.
+# By digest: a JSON description (`FrozenContents`) of what the state holds. Missing if only an equal node can use the state.
 FROZEN_CONTENTS = "frozen_contents"
-# By digest, if some of the values there lack events: for each, the time before which it does, or 0.
+# By digest, if some values of that description lack events: for each value, the time before which it lacks them, or 0.
 FROZEN_LACKS = "frozen_lacks"
-# The arrays of a state from which these values follow. Only the first exists in all.
+# The arrays of a frozen state from which the values above are derived. Only `COMPLETE_FROM` exists in every state.
 COMPLETE_FROM = "complete_from"
 BEGAN_LATE = "began_late"
 CONTENTS = "contents"
 LACKING_BEFORE = "lacking_before"
-# Part of the names of their arrays, before the digest.
+# The part that precedes the digest in the names of a frozen state's arrays.
 FROZEN = "frozen"
-# In a list: the views whose frozen states it lacks, because they are at another horizon.
+# In a table list: the views whose frozen states it lacks, because they are at another horizon.
 UNLISTED_VIEWS = "unlisted_views"
 
 Component = Mapping[str, Any]
@@ -49,7 +54,7 @@ def _rank_state(state: Mapping[str, Any]) -> tuple[float, ...]:
 
 
 def summarize_frozen(horizon_ms: int, states: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the plain values of a component with some frozen states, which are by digest."""
+    """Return the plain values by which a component describes its frozen states. ``states`` has their arrays, by digest."""
     return {
         FROZEN_AT: horizon_ms,
         FROZEN_NODES: {digest: read_complete_from(state) for digest, state in states.items()},

@@ -1,4 +1,8 @@
-"""The stored form of a `SegmentGroup`: a JSON document that is encoded, linked and written once.
+"""The stored form of a `SegmentGroup`: a JSON document that lists hundreds of files, and is written only once.
+
+Grouping keeps a checkpoint of a large state cheap, because an unchanged group is not visited file by file. Each group has one
+link: a record in the checkpoint topic that keeps its files from being removed. A list is the JSON file that describes a stored
+partition of a table.
 
     {"files": [NAME, ...], "segments": [[checksum, size, stored size, offset], ...], "details": BASE64}
 
@@ -30,9 +34,9 @@ class StoredGroup:
     """Files that checkpoints and lists refer to as one.
 
     Attributes:
-        name: no other content ever has it.
-        folder: that of all its files; empty if they are in several, or in Kafka.
-        content: the document.
+        name: a unique name, which is never used for other content.
+        folder: the folder that has all its files; empty if they are in several folders, or in Kafka.
+        content: the encoded JSON document.
     """
 
     name: str
@@ -43,7 +47,7 @@ class StoredGroup:
 
     @classmethod
     def encode(cls, name: str, files: Sequence[StoredFile], details: bytes) -> "StoredGroup":
-        """Return a new group."""
+        """Return a new group. ``details`` are opaque bytes that the owner of the segments needs to restore them."""
         folders = {file.name.rpartition("/")[0] for file in files}
         folder = folders.pop() if len(folders) == 1 else ""
         document = {
@@ -64,7 +68,7 @@ class StoredGroup:
 
     @classmethod
     def from_array(cls, array: NDArray[np.uint8], find_source: FindSource) -> "StoredGroup":
-        """Return the group whose `to_array` this is."""
+        """Decode a group from the array that `to_array` has returned."""
         name, folder, content = array.tobytes().split(b"\n")
         return cls.decode(name.decode(), folder.decode(), content, find_source)
 
@@ -73,7 +77,7 @@ class StoredGroup:
         return np.frombuffer(b"\n".join([self.name.encode(), self.folder.encode(), self.content]), np.uint8)
 
     def with_segments(self, keep: Callable[[StoredFile], Immutable]) -> SegmentGroup:
-        """Return the group as a part of a state."""
+        """Return the group as a part of a state in memory. ``keep`` turns each file into a segment."""
         return SegmentGroup(tuple(map(keep, self.files)), self.details, self)
 
     @cached_property
@@ -88,12 +92,12 @@ class StoredGroup:
 
     @property
     def own_paths(self) -> list[str]:
-        """The path at which a list may write the document, if there is one."""
+        """The path at which the document is stored beside a table's list; empty if the group has no single folder."""
         return [f"{self.folder}/{locate_group(self.name)}"] if self.folder else []
 
     @cached_property
     def linked_names(self) -> frozenset[str]:
-        """What its link keeps."""
+        """The paths that the group's link keeps from being removed: its files and its document."""
         return frozenset([*self.own_paths, *(file.name for file in self.files)])
 
     @cached_property

@@ -1,4 +1,8 @@
-"""Follow which keys the checkpoint topic has, reading only new records.
+"""An index in memory of the keys in the checkpoint topic, which is updated by reading only the new records.
+
+Workers use it to confirm their checkpoints, and to find unused files. The topic has chunks (the bytes of a checkpoint's arrays),
+manifests (which list the chunks of a checkpoint), and entries (which say that a file is stored in Kafka). The index drops the
+values of chunks. An exact read passes through a whole partition again.
 
 Kafka removes the tombstones of this topic after a minute, so a reader can miss a deletion. It never misses a key or its newest
 value. Where a missed deletion would do harm, use `RecordKeyIndex.read_exactly`.
@@ -29,7 +33,7 @@ class StoredRecord(NamedTuple):
 
     @property
     def is_chunk(self) -> bool:
-        """Whether it has a `chunk_key`."""
+        """Whether the record holds bytes of an array. The keys of such records end with a number."""
         return self.key.rpartition(b"|")[2].isdigit()
 
 
@@ -43,7 +47,7 @@ RecordsByKey = dict[bytes, StoredRecord]
 @dataclass(slots=True)
 class _PartitionIndex:
     records: RecordsByKey = field(default_factory=dict)
-    # Each file in Kafka has an entry. Only sweeps need these, so they are not among the records.
+    # Each file in Kafka has an entry. Only the search for unused files needs entries, so they are not in ``records``.
     entered_names: set[str] = field(default_factory=set)
     next_offset: int = 0
     reads: int = 0
@@ -109,7 +113,7 @@ class RecordKeyIndex:
             return await asyncio.to_thread(self._update, partitions, ())
 
     async def read_with_entries(self, partitions: Collection[int]) -> dict[int, tuple[RecordsByKey, set[str]]]:
-        """Like `read`, with the files in Kafka that have an entry as of the same offset."""
+        """Return the records of each partition, and the files in Kafka that have an entry as of the same offset."""
 
         def update() -> dict[int, tuple[RecordsByKey, set[str]]]:
             with self._thread_lock:

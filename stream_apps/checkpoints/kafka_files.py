@@ -1,6 +1,7 @@
-"""Files in Kafka: those that were stored without ``storage.url``.
+"""Uploads, reads and deletes the files of checkpoints in Kafka, where they are stored if ``storage.url`` is not set.
 
-A file is called ``<writer>-<number>-<bytes>``. Its compressed pieces are in a topic of their own. An entry in the checkpoint
+A file is called ``<writer>-<number>-<bytes>``. It is cut into compressed pieces, which are records in a topic of their own. An
+entry is a record with the file's name. Its presence in the checkpoint
 topic says that pieces may exist, so that they can be removed without reading them.
 """
 
@@ -18,7 +19,7 @@ from fluvial.stream_apps.checkpoints.index import ReadTopic, write_keys
 from fluvial.stream_apps.checkpoints.keys import entry_key
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 
-# Before compression. It is part of the format.
+# The size of a piece before compression. Changing it would change the stored format.
 PIECE_BYTES = 512 << 10
 _PIECE_KEY = re.compile(rb"(?P<name>[0-9a-f]+-\d+-\d+)\|\d+")
 
@@ -66,12 +67,13 @@ class KafkaFiles:
             for key, piece in zip(_list_piece_keys(name), pieces, strict=True):
                 records.append(ProducerRecord(key, piece, partition=self.partition))
         await (await publisher.publish_records(self._topic, records))
-        # If a successor has deleted these entries meanwhile, nobody would find the pieces that were written afterwards.
+        # If the partition's next owner has deleted these entries meanwhile, nobody would find the pieces that were written
+        # afterwards.
         await write_keys(publisher, self._checkpoint_topic, self.partition, entries, b"1")
         return files
 
     def fetch(self, file: StoredFile) -> bytes:
-        """See `StoredFile.fetch`."""
+        """Return the verified content of a file. Blocking; raises `StorageUnavailableError` or `LostFileError`."""
         try:
             pieces = self._read_pieces(file.name, self._surveyed_offsets.get(file.name, file.offset))
             if pieces is None:

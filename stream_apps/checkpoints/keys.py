@@ -1,10 +1,16 @@
-"""The names of checkpoints in Kafka: their topic, and the keys of their records."""
+"""The names of checkpoints in Kafka: their topic, and the keys of their records.
+
+A state's keys begin with ``TOPIC|PARTITION|GENERATION|``, and a ``place`` is such a `StateId`. A writer is the random name under
+which a worker stores checkpoints after it has recovered the partition. It writes a claim (to fence earlier writers), chunks (the
+bytes of arrays), and manifests (which list the chunks of one checkpoint) in two alternating slots. An entry records a file that
+is stored in Kafka, in pieces. A seed is the first checkpoint of an added or rebuilt view.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
 
 MANIFEST = "manifest"
-# In a snapshot with several views, which have many equal arrays: equal blocks use the same chunks.
+# A flag in a snapshot with several views, which have many equal arrays. It lets equal blocks use the same chunks.
 SHARES_BLOCKS = "shares_blocks"
 # The manifest value with the number of the `Division` of its tables and views, unless that is 0.
 DIVISION = "division"
@@ -19,7 +25,7 @@ def checkpoint_topic(group: str) -> str:
 def seed_name(topic: str, number: int = 0) -> str:
     """Return the name of the checkpoints in which `fluvial apply` hands the first state of rebuilds to the workers.
 
-    ``number`` is a `Rebuild.seed`. A state that begins with the topic's archive has none.
+    ``number`` tells the seeds of a topic apart (`Rebuild.seed`). It is 0 for a state that begins with the topic's archive.
     """
     return f"{topic}@{number}@archive" if number else f"{topic}@archive"
 

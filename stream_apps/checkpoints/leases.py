@@ -1,4 +1,8 @@
-"""Leases: records in every partition of the checkpoint topic, with a time until which no file is removed."""
+"""Leases on files: records in every partition of the checkpoint topic, with a time until which no file is removed.
+
+Workers remove the files that no checkpoint has needed for some minutes. A command that reads a checkpoint for longer holds such a
+lease. It is unrelated to the lease that lets one command at a time change a deployment.
+"""
 
 import asyncio
 import logging
@@ -14,7 +18,7 @@ from fluvial.stream_apps.checkpoints.index import StoredRecord
 
 log = logging.getLogger(__name__)
 
-# The difference between both is what the clocks of two machines may differ by.
+# The clocks of two machines may differ by up to `LEASE_SECONDS` minus `RENEWAL_SECONDS`.
 LEASE_SECONDS = 300.0
 RENEWAL_SECONDS = 60.0
 WRITE_SECONDS = 30.0

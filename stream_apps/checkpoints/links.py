@@ -2,6 +2,10 @@
 
 A link belongs to a writer, is written once, and names one file or many. So a new owner takes over thousands of files with a few
 records. A manifest lists its links, and is only complete while all of them exist.
+
+A writer is the name under which a worker stores a partition's checkpoints after a recovery. A manifest is the record that
+completes a checkpoint. Links are numbered, and have the file names as their value. Checkpoints of an earlier release have one
+link for each file instead, with the name in its key.
 """
 
 import zlib
@@ -16,7 +20,7 @@ from fluvial.stream_apps.checkpoints.index import RecordsByKey, StoredRecord
 
 # The manifest value with the numbers of its links.
 LINKS = "links"
-# In the key of every link, also in those of `list_file_links`.
+# The key of every link contains this, whether the link is numbered or has a file's name in its key.
 _LINK = b"|@"
 _NUMBERED_LINK = b"|@#"
 
@@ -27,7 +31,7 @@ def is_link(key: bytes) -> bool:
 
 
 def link_key(owner: str, number: int) -> bytes:
-    """Return the key of a link. ``owner`` begins all keys of its writer."""
+    """Return the key of a link. ``owner`` is the prefix of all keys of the link's writer."""
     return owner.encode() + _NUMBERED_LINK + str(number).encode()
 
 
@@ -58,7 +62,7 @@ class LinkedNames:
         self._link_counts = Counter[str]()
 
     def update(self, records: RecordsByKey) -> None:
-        """Answer for the links among these records from now on."""
+        """Replace the known links by those among ``records``, which are all records of the partition."""
         links = {record for key, record in records.items() if is_link(key)}
         for link in links - self._links:
             names = read_linked_names([link])
@@ -89,7 +93,11 @@ class LinkedNames:
 
 
 def list_proven_links(records: RecordsByKey) -> set[bytes]:
-    """Return the links whose writers have made sure that the files exist. Others may have come too late for them."""
+    """Return the keys of the links whose writers have made sure that the files exist.
+
+    These are the links that a manifest lists, and the unnumbered ones. Any other may have been written after its files were
+    removed.
+    """
     keys = {key for key in records if is_link(key) and _NUMBERED_LINK not in key}
     for key, record in records.items():
         owner, _, kind = key.decode(errors="replace").rpartition("|")

@@ -1,4 +1,8 @@
-"""Decides when the lists of a partition's tables follow its checkpoints. Object stores charge for each request."""
+"""Writes the table lists of a partition after its checkpoints, at a limited rate: object stores charge for each request.
+
+A table list is a JSON file beside a table's files, with all that a checkpoint has about the table. The list with the highest
+version counts. A checkpoint is confirmed once its worker has seen that no other worker has taken over the partition.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -22,7 +26,10 @@ LIST_SECONDS = 30.0
 
 @dataclass(slots=True)
 class ListWriter:
-    """``pending`` has the tables of the last confirmed or loaded checkpoint, until the storage has their lists."""
+    """Writes the lists of one partition when they are due.
+
+    ``pending`` has the tables of the last confirmed or loaded checkpoint, until the storage has their lists.
+    """
 
     pending: Sequence[ListedTable] = ()
     _written_at: float = -inf
@@ -32,10 +39,10 @@ class ListWriter:
         self._written_at = -inf
 
     async def write_if_due(self, storage: FileStorage, now: float) -> list[str]:
-        """Write the pending lists. Return the files of the earlier ones.
+        """Write the pending lists if they are due. Return the paths of the earlier lists, which may be unused now.
 
         Raises:
-            StorageError: they stay pending.
+            StorageError: a list cannot be written. The lists stay pending.
         """
         tables = self.pending
         if not tables or now < self._written_at + LIST_SECONDS:
@@ -52,7 +59,7 @@ def _write_lists(storage: FileStorage, tables: Sequence[ListedTable]) -> list[st
     for table in tables:
         folder = storage.table_folder(table.name, table.partition)
         if not table.is_in_folder(folder):
-            continue  # they are still moving there
+            continue  # its files are still being moved into that folder
         earlier_paths = storage.list_sizes(f"{folder}/{LISTS}")
         if not earlier_paths:  # otherwise, the storage is evidently there
             storage.require_marker()

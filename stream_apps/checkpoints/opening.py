@@ -1,4 +1,8 @@
-"""Opens the checkpoints and files of a deployment from its settings. All functions contact Kafka, and raise `FluvialError`."""
+"""Opens the checkpoints and files of a deployment from its settings. All functions contact Kafka, and raise `FluvialError`.
+
+Commands also use it to keep files from being removed while they read, and to remove unused files at once. A table's list is the
+JSON file that describes a stored partition. A lease here is a record that makes workers postpone the removal of files.
+"""
 
 import asyncio
 import hashlib
@@ -26,7 +30,7 @@ def open_checkpoints(settings: Settings) -> CheckpointStore:
 
 
 def open_checkpoints_for_writing(settings: Settings) -> CheckpointStore:
-    """Like `open_checkpoints`, but refuse a storage that is not the deployment's, is outdated, or is not writable."""
+    """Return the group's checkpoints. Refuse a storage that is not the deployment's, is an outdated copy, or is not writable."""
     store = open_checkpoints(settings)
     store.check_storage()
     if store.storage is not None:
@@ -61,9 +65,10 @@ def lease_files(settings: Settings) -> AbstractContextManager[None]:
 
 
 async def remove_unused_files(settings: Settings, offsets: Mapping[tuple[str, int], int] | None = None) -> list[str]:
-    """Remove unused files at once. Return those that a lease keeps, and the lists that are behind.
+    """Remove unused files at once. Return the files that had to stay, and the folders of the lists that are behind.
 
-    ``offsets`` are those that the lists must have reached, by table and partition.
+    A file stays if a lease or a damaged link keeps it. A list is behind if it has not reached its offset in ``offsets``, which
+    are by table and partition.
     """
     store = await asyncio.to_thread(open_checkpoints, settings)
     await asyncio.to_thread(store.check_storage)

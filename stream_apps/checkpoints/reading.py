@@ -2,6 +2,11 @@
 
 Memory is limited to the returned arrays and some megabytes of fetched records. Ledgers can be followed, reading only new
 records.
+
+A place (`StateId`) is a partition of a source topic in one generation. Its checkpoint consists of chunks (records with the
+compressed blocks of arrays), links (records that keep its files from being removed), and a manifest that lists both. A writer is
+the name under which a worker has stored these. A snapshot is the decoded state, with a component for each table and view. A
+ledger counts what has happened to the records.
 """
 
 import json
@@ -87,7 +92,7 @@ class StoredCheckpoints:
         return sorted(there, key=progress, reverse=True)
 
     def take(self, writer: str, what: str, record: StoredRecord) -> None:
-        """Add a record. After the last one, call `decode_manifests`."""
+        """Add a record; ``what`` is the last part of its key. After the last record, call `decode_manifests`."""
         key = record.key
         self.manifests.pop(key, None)
         self._encoded.pop(key, None)
@@ -100,7 +105,8 @@ class StoredCheckpoints:
 
     def decode_manifests(self) -> None:
         """Decode the new manifests. Until Kafka compacts the topic, it has thousands that later ones replace."""
-        # The steps of a command share them. In the pool, they take no memory of a service for long.
+        # The steps of a command share the decoded manifests. The cache is in the pool, so that a service does not keep it for
+        # long.
         lease = CLIENT_POOL.lease(Manifest, lambda: lru_cache(REUSED_MANIFESTS)(decode_manifest))
         decode = lease.client
         lease.release()  # it is thread-safe
@@ -186,6 +192,9 @@ def read_snapshots(
     segments: SegmentStore | None = None,
 ) -> dict[StateId, LoadedCheckpoint]:
     """Return the newest complete and undamaged snapshot of each place. Blocking.
+
+    ``at`` maps places to partitions of the topic, and ``by_place`` is the result of `scan`. With ``segments``, the files that a
+    snapshot names become segments in its arrays.
 
     Raises:
         CheckpointError: the topic cannot be read.
@@ -274,6 +283,7 @@ class _Assembly:
 def _fill(
     read: ReadTopic, at: Mapping[StateId, int], by_place: Mapping[StateId, StoredCheckpoints], trying: list[_Assembly]
 ) -> None:
+    """Read the chunks of the snapshots in ``trying``, and give each chunk to its assembly."""
     chunk_targets: dict[bytes, tuple[_Assembly, int, int]] = {}
     spans: dict[int, tuple[int, int]] = {}
     for a in trying:
@@ -333,13 +343,13 @@ def read_all_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
 
 
 def read_newest_manifests(settings: Settings) -> dict[StateId, Manifest]:
-    """Return the newest complete manifests of the workers' generation; see `read_all_checkpoints`."""
+    """Return the newest complete manifest of each place in the workers' generation, also for undeclared topics. Blocking."""
     current = (one for one in read_all_checkpoints(settings) if one.place.generation == settings.worker.generation)
     return select_newest(current)
 
 
 class CheckpointFollower:
-    """The newest checkpoint of each `StateId`. Blocking and not thread-safe."""
+    """Keeps the newest manifest of some places, and reads only new records at each poll. Blocking and not thread-safe."""
 
     def __init__(
         self,

@@ -1,6 +1,6 @@
 """Lets the steps of a command share what they have read of the checkpoint topic. `fluvial apply` reads it twenty times.
 
-Each read still asks Kafka for the records since the last. It only continues one so recent that Kafka cannot have removed a
+Each read still asks Kafka for the records since the last. An earlier read is only continued if Kafka cannot have removed a
 tombstone in between. So no deletion is missed.
 """
 
@@ -13,7 +13,7 @@ from fluvial.stream_apps.checkpoints.index import ReadTopic, StoredRecord
 
 # A larger topic is read anew each time.
 MAX_BYTES = 16 << 20
-# From the start of one read to the end of the next. Tombstones stay for a minute.
+# The longest time from the start of one read to the end of a read that continues it. Tombstones stay for a minute.
 MAX_AGE_SECONDS = 30.0
 # What Python needs for a record, besides its key and value.
 _RECORD_BYTES = 250
@@ -35,7 +35,7 @@ class _CompactedLog:
         return time.time() - self.last_read_began_at > MAX_AGE_SECONDS
 
     def add(self, record: StoredRecord) -> int:
-        """Return by how many bytes it grows."""
+        """Add a record, and return by how many bytes the log has grown."""
         added_bytes = _measure(record)
         if self.records and next(reversed(self.records.values())).value is None:
             added_bytes -= _measure(self.records.popitem()[1])
@@ -51,7 +51,10 @@ def _measure(record: StoredRecord) -> int:
 
 
 def read_partitions(read: ReadTopic, topic: Hashable, partitions: Collection[int]) -> Iterator[StoredRecord]:
-    """Yield all records of some partitions, perhaps without those that compaction would remove. Blocking."""
+    """Yield all records of some partitions, perhaps without those that compaction would remove. Blocking.
+
+    ``topic`` identifies the topic and its cluster in the cache. Without an open `TOPIC_POOL`, nothing is cached.
+    """
     whole_spans = dict.fromkeys(partitions, (0, None))
     lease = TOPIC_POOL.lease((_CompactedLog, topic), dict)
     if lease.find_pool() is None:

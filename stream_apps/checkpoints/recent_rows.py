@@ -1,4 +1,7 @@
-"""The rows of a table that are too few for a file, in a form that other tools read."""
+"""Converts the newest rows of a table to Parquet, so that other tools can read the whole table from the storage.
+
+These rows are too few for a file of their own, so a checkpoint holds them as small segments: arrays with Arrow streams.
+"""
 
 from collections.abc import Iterable
 from itertools import groupby

@@ -1,7 +1,9 @@
-"""Makes sure that all writers of a deployment use one storage. Equal URLs don't prove it: a directory may be local to each.
+"""Makes sure that all processes of a deployment use one storage. Equal URLs don't prove it: a directory may be local to each.
 
-The first writers put a random token into their storage, and publish it in the checkpoint topic. The storage of the first token
-there gets the marker. Both files move with the folder, so the URL may change.
+The first processes put a file with a random token into their storage, and publish it in the checkpoint topic. The storage of the
+first token
+there gets the marker, a file that says that all have agreed on this folder. The token and the marker move with the folder, so the
+URL may change.
 """
 
 import asyncio
@@ -40,10 +42,10 @@ def require_same_storage(storage: FileStorage | None, read: ReadTopic) -> None:
 
 
 async def register_storage(storage: FileStorage, read: ReadTopic, publisher: Publisher, topic: str, token: str) -> None:
-    """Give a storage the marker, unless the deployment has another one. ``token`` is random.
+    """Write the marker into a storage, unless the deployment uses another storage. ``token`` is a random text.
 
     Raises:
-        StorageError, PublishError, CheckpointError: it has another one, or a server does not answer.
+        StorageError, PublishError, CheckpointError: the deployment has another storage, or a server does not answer.
     """
     await asyncio.to_thread(require_same_storage, storage, read)
     if storage.was_marked:

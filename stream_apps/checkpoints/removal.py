@@ -1,6 +1,11 @@
-"""Removes the files that have no link and are in no list of a table or view.
+"""Garbage collection of stored files: removes those that have no link and are in no list of a table or view.
 
-Checkpoints never depend on a clock: no writer adopts such a file. But a statement may still read one, and a fenced owner may
+A link is a record in the checkpoint topic by which a checkpoint keeps its files. A list is a JSON file in the storage with the
+files of a table or of a view's saved rows. A sweep examines the candidates (files that may be unused) and deletes those that are
+due. A survey lists the storage to find further candidates. A lease is a record that postpones all removals.
+
+Checkpoints never depend on a clock: no worker links an unused file again. But a query may still read one, and a worker that has
+lost its partition may
 have to copy one that it has evicted. So a file must be unused for a grace period first. Longer readers hold a lease.
 """
 
@@ -34,7 +39,7 @@ MAX_NOTED_FILES = 20_000
 
 
 class FileRemover:
-    """Any process may sweep any partition of the checkpoint topic."""
+    """Finds and deletes unused files. Any process may sweep any partition of the checkpoint topic."""
 
     def __init__(
         self,
@@ -97,7 +102,7 @@ class FileRemover:
         await self._sweep(publisher, partitions, self.grace_seconds)
 
     async def leave_notes(self, publisher: Publisher) -> None:
-        """Let other processes continue the grace periods of the last sweep."""
+        """Record in the checkpoint topic since when files are unused, so that other processes continue their grace periods."""
         for partition, times in list(self._unused_since.items()):
             clock_start = self._wall_clock() - self._clock()
             oldest_names = sorted(sorted(times), key=times.__getitem__)[:MAX_NOTED_FILES]
@@ -116,7 +121,8 @@ class FileRemover:
         return {name: since - clock_start for name, since in note.items()}
 
     async def _sweep(self, publisher: Publisher, partitions: Collection[int], grace_seconds: float) -> list[str]:
-        # Files, then lists, then links: a link precedes its file, and a writer links a listed file before it reads the list.
+        # Read the files first, then the lists, then the links: a link precedes its file, and a writer links a listed file before
+        # it reads the list.
         await self._survey(partitions)
         examined = {number: self._candidates[number] | self._in_kafka[number].surveyed_names for number in partitions}
         listed_names = await self._select_listed(set().union(*examined.values()))
@@ -178,7 +184,8 @@ class FileRemover:
 
     async def _delete(self, publisher: Publisher, partition: int, names: Sequence[str]) -> None:
         await self._in_kafka[partition].delete(publisher, list(filter(is_in_kafka, names)))
-        # A list may have been written during the sweep, and the links of its checkpoint deleted. It needs no earlier list.
+        # A list may have been written during the sweep, and the links of its checkpoint deleted. So the lists are read again,
+        # except for old lists themselves, which a new list never needs.
         data_names = {name for name in names if not name.startswith(f"{locate_partition(name)[0]}/{LISTS}/")}
         for name in sorted(set(names) - await self._select_listed(data_names)):
             if self._storage is not None and not is_in_kafka(name):

@@ -1,6 +1,11 @@
-"""The segments of checkpoints: large parts of a state that never change, and so are uploaded once, as files.
+"""Uploads and restores segments: large parts of a state that never change, and so are stored once, as files.
 
-In a stored snapshot, a directory takes their place. That is an ordinary array, so the manifest does not grow with each file.
+A snapshot (the state of a partition) has a component with named arrays for each table and view. A writer is the name under which
+a worker stores checkpoints after a recovery. A link is a record in the checkpoint topic that keeps files from being removed. A
+table's list is a JSON file in the storage that names the table's files. A group is many segments that are handled as one.
+
+In a stored snapshot, a directory of files replaces the segments. It is an ordinary array, so the manifest does not grow with each
+file.
 A load downloads none of them. Most segments of a large state are in `groups`, each with an array and a link of its own.
 
 Writers share files, so that a rebalance repeats no upload. A file exists as long as it has a link (`links`), or is in the list
@@ -103,14 +108,14 @@ class Uploads:
     """What a worker knows about the files of one state, since it has loaded that.
 
     Attributes:
-        partition: that of the checkpoint topic.
-        source_partition: that of the state.
+        partition: the partition of the checkpoint topic that has the state's checkpoints.
+        source_partition: the partition of the source topic from which the state is computed.
         claim: the key with the name of the state's newest writer.
-        owner: begins the keys of the current writer.
+        owner: the prefix of the keys of the current writer.
         links: the files of its links, by owner and number. Each link was written while its files could not be removed.
         names: the files of the last stored or loaded snapshot.
         group_folders: the folders for which the last stored snapshot has checked its groups.
-        copied_files: how many files the process had uploaded a second time before that.
+        copied_files: how many files the process had uploaded a second time before the last snapshot was stored.
         is_moving: whether further checkpoints are needed until no file is left in the wrong place.
         unmovable_names: files that are lost. They stay in the state, so that only what reads them fails.
         sent_bytes: what the current checkpoint has uploaded.
@@ -142,7 +147,7 @@ class Uploads:
         }
 
     def forget_deleted(self, existing_keys: Collection[bytes]) -> None:
-        """Forget all other links."""
+        """Forget the links whose keys are not among ``existing_keys``."""
         self.links = {link: names for link, names in self.links.items() if link_key(*link) in existing_keys}
 
 
@@ -295,8 +300,8 @@ class SegmentStore:
         return folders
 
     def _can_link(self, uploads: Uploads, file: StoredFile) -> bool:
-        """Return whether the processes who would remove a file read the links of this state."""
-        # The last test collects the names of all groups.
+        """Return whether the processes that would remove a file read the links of this state."""
+        # The last condition is the most expensive, because it collects the file names of all groups.
         return file.name in uploads.names.singles or self._is_in_partition(uploads, file) or file.name in uploads.names
 
     def _is_foreign(self, segment: Immutable) -> bool:
@@ -335,7 +340,7 @@ class SegmentStore:
         return files
 
     async def _adopt(self, publisher: Publisher, uploads: Uploads, names: FileNames) -> frozenset[str]:
-        """Give the writer links to exactly these files. Return those that may be removed nevertheless."""
+        """Give the writer links to exactly these files. Return the endangered ones, whose links came too late to keep them."""
         links = uploads.select_links(names)
         linked_parts = set(links.values())
         new_parts = [part for part in names.group_links if part not in linked_parts]
@@ -439,7 +444,7 @@ def file_of(segment: Immutable) -> StoredFile:
 
 
 def stored_form_of(part: _Part) -> StoredFile | StoredGroup:
-    """Like `file_of`, also for a group."""
+    """Return the file of a segment, or the stored form of a group. Raises `ValueError` if the part was never stored."""
     if isinstance(part, Immutable):
         return file_of(part)
     if not isinstance(part.stored, StoredGroup):

@@ -1,6 +1,7 @@
 """Notices a Kafka that was set back, as by a restore of its disks, while the storage has kept the later rows.
 
-A list is written after its checkpoint, and its version has the offset of that manifest. Compaction only removes the manifest in
+A table list (the JSON file that describes a stored partition of a table) is written after its checkpoint. Its version has the
+offset of the manifest, the record that completes that checkpoint. Compaction only removes the manifest in
 favour of a later record. So if the state has no record from that offset on, the topic has lost its end.
 """
 
@@ -21,14 +22,17 @@ _RESTORE_HINT = "run `fluvial storage restore`, which keeps these rows"
 
 
 def find_set_back_topics(settings: Settings, storage: FileStorage | None, deployment: DeploymentRecord) -> list[str]:
-    """Return the topics of the tables whose newest rows only the storage has. A rebuild ends that. Blocking."""
+    """Return the topics of the tables whose newest rows are in the storage, but in no checkpoint. Blocking.
+
+    A table that has been rebuilt since its list is not reported.
+    """
     tables = list(_read_current_lists(storage, deployment)) if storage else []
     if not tables:
         return []
     topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
     logs = read_logs(settings, sorted({topic, *(table.topic for table in tables)}))
     first_offsets = logs[topic].first_offsets if topic in logs else ()
-    # By partition of the checkpoint topic: the offsets that states have yet to show.
+    # By partition of the checkpoint topic: for each state, the offset at or after which it must have a record.
     awaited: dict[int, dict[StateId, int]] = {}
     lost_topics = set()
     for table in tables:

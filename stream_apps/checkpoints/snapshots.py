@@ -1,6 +1,9 @@
-"""Snapshots of a state: copies of arrays, and their division into blocks.
+"""The types of which a snapshot (a copy of a worker's state for a checkpoint) consists, and functions for its arrays.
 
-The stream waits while a copy is made, so it has to be fast. Writing to memory for the first time takes ten times as long as
+A `State` maps names to parts. A part is an array, which is stored in blocks of rows; or a segment (`Immutable`), which is
+uploaded once as a file; or a group of segments.
+
+Processing waits while a copy is made, so it has to be fast. Writing to memory for the first time takes ten times as long as
 later, so a `SnapshotBuffer` is allocated and touched beforehand, in the background.
 """
 
@@ -44,15 +47,15 @@ class FileSource(Protocol):
     """Where files are: in `storage.url`, or in a partition of Kafka."""
 
     def fetch(self, file: "StoredFile") -> bytes:
-        """See `StoredFile.fetch`."""
+        """Return the verified content of a file. Blocking; raises `StorageUnavailableError` or `LostFileError`."""
 
 
 class StoredFile(NamedTuple):
     """The durable copy of an `Immutable`.
 
     Attributes:
-        name: no other content ever has it. A path below `storage.url`, or a name without a slash in Kafka.
-        size_bytes: that of the `Immutable`.
+        name: never used for other content. A path below `storage.url`, or a name without a slash in Kafka.
+        size_bytes: the size of the segment before it was compressed.
         stored_bytes: the size of what `fetch` returns.
         offset: in Kafka, none of its records is before this one. None if that is unknown.
     """
@@ -75,7 +78,7 @@ class StoredFile(NamedTuple):
 
 
 class Immutable(ABC):
-    """Bytes of a state that never change. Checkpoints refer to its `stored_file`, so they neither copy nor compare them."""
+    """A segment: bytes of a state that never change. Checkpoints refer to its file, and neither copy nor compare the bytes."""
 
     size_bytes: int
     stored_file: StoredFile | None = None
@@ -112,7 +115,7 @@ class SegmentGroup:
 
     Attributes:
         details: what their owner needs to restore them.
-        stored: its `StoredGroup` in the last checkpoint that had it, or None. Nothing else ever changes.
+        stored: the group's stored form in the last checkpoint that had it, or None. No other attribute ever changes.
     """
 
     segments: tuple[Immutable, ...]

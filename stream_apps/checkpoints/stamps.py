@@ -1,6 +1,9 @@
-"""Tells the current storage from its copies: the folder before a move, or a volume that was set back. Both have the marker.
+"""Tells the current storage from its outdated copies: the folder before a move, or a volume that was set back.
 
-A writer puts a *stamp*, a small file with the next number, into its storage, and then names it in the checkpoint topic. A storage
+The marker (the file that identifies the deployment's folder) cannot tell them apart, because copies have it too.
+
+A process puts a *stamp*, a small file with the next number, into its storage, and then names it in the checkpoint topic. A
+storage
 without the newest stamp of that topic is outdated. URLs decide nothing, so machines may mount one folder at different paths.
 
     _stamps/NUMBER-TOKEN
@@ -23,7 +26,7 @@ from fluvial.stream_apps.checkpoints.index import OffsetSpans, ReadTopic, Record
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 
 STAMPS = "_stamps"
-# A stamp is deleted when there is one with a number that is so much higher. Only a current storage gets that far ahead:
+# A stamp is deleted when another one's number is higher by this much. Only a current storage gets that far ahead:
 # the next number alone may be that of a writer that was killed before its record.
 KEPT_NUMBERS = 2
 _KEY_PREFIX = b"@storage|stamp-"
@@ -109,7 +112,7 @@ class StampWriter:
             self._stamped_uploads = uploaded_files
 
     async def adopt(self, publisher: Publisher) -> None:
-        """Make the storage the current one, whatever it lacks. All other copies become outdated."""
+        """Make this storage the current one, even if it lacks files. All other copies become outdated."""
         await self._write_after(publisher, await self._read_stamps())
 
     async def _read_stamps(self) -> list[Stamp]:

@@ -6,8 +6,12 @@
     GROUP/ID/_deployment                  the *marker*: all processes have agreed on this folder (`registration`)
     GROUP/ID/_stamps/                     what tells this folder from its earlier copies (`stamps`)
 
-The id follows from that of the checkpoint topic. So only links in that one topic decide about the files of a folder, whichever
+``ID`` is derived from the id of the checkpoint topic. So only links in that topic decide about a folder's files, whichever
 deployments share the URL.
+
+`FileStorage` reads, writes, lists and deletes these files, in a directory or an object store. A link is a record in the
+checkpoint topic that keeps files from being removed. A list is a JSON file that describes a stored table, and saved rows are a
+view's rows as files.
 """
 
 import io
@@ -53,7 +57,9 @@ def choose_link_partition(path: str, partitions: int) -> int:
 
 
 class FileStorage:
-    """Thread-safe and blocking. Paths are relative to the URL. All requests may raise `StorageUnavailableError`.
+    """The deployment's folder in the storage. Paths are relative to the URL.
+
+    Methods are thread-safe and blocking. All requests may raise `StorageUnavailableError`.
 
     Attributes:
         root: the folder of the deployment.
@@ -111,7 +117,7 @@ class FileStorage:
         return True
 
     def require_marker(self) -> None:
-        """Tell an unmounted directory or a wrong URL from a storage that lacks a file."""
+        """Raise `StorageUnavailableError` without the marker, to tell an unmounted directory or a wrong URL from a lost file."""
         if not self.has_marker():
             raise StorageUnavailableError(f"storage.url lacks the folder of this deployment, {self}", hint=SHARED_HINT)
 
@@ -125,7 +131,7 @@ class FileStorage:
         self.delete(path)
 
     def fetch(self, file: StoredFile) -> bytes:
-        """See `StoredFile.fetch`."""
+        """Return the verified content of a file. Raises `LostFileError` if it is missing or damaged."""
         content = self.get(file.name)
         if content is None:
             self.require_marker()
@@ -138,7 +144,7 @@ class FileStorage:
 
     @property
     def can_read_ranges(self) -> bool:
-        """Whether it is a directory. In an object store, each range would be a request of its own."""
+        """Whether the storage is a directory. In an object store, each range would be a request of its own."""
         return isinstance(self._client, DirectoryClient)
 
     def read_ranges(self, path: str, ranges: Sequence[tuple[int, int]]) -> list[bytes]:

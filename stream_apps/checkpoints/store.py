@@ -1,5 +1,10 @@
 """Checkpoints in Kafka: a compacted topic of chunks and manifests, written in the background and read on assignment.
 
+A snapshot is the state of a place (`StateId`: a source partition in one generation), with a component for each table and view.
+Its arrays are cut into blocks, which are stored in records called chunks. Its segments (immutable stored rows) are uploaded as
+files, which records called links keep from being removed. After a checkpoint, the store also writes the table lists (JSON files
+that describe the stored tables) and a stamp (a small file that tells the current storage from older copies).
+
 A checkpoint is a cache of a function of the log, so any valid one can be used, even an old one or one of a previous owner. Only
 changed blocks are written. A manifest, written after all chunks are acknowledged, locates every block. Two manifests
 alternate, so that the previous one stays readable until the next is complete; then chunks that neither needs are deleted.
@@ -84,11 +89,11 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 
-# The number and the bytes of each.
+# The number and the bytes of each chunk.
 _Chunks = list[tuple[int, bytes]]
 
 CHUNK_BYTES = 900_000
-# A snapshot and the state that is restored from it exist at the same time.
+# The bytes of snapshots to load at a time. A snapshot and the state that is restored from it are in memory together.
 LOADED_BYTES = 100 << 20
 # Bytes that are compressed at a time, and bytes that may wait for their acknowledgement.
 BATCH_BYTES = 2 << 20
@@ -123,10 +128,14 @@ class _SentCheckpoint(NamedTuple):
 class _WriterState:
     """What a worker knows about the checkpoints of one state, since it has loaded that.
 
+    Variables of this type are called ``line``. ``known`` and ``known_groups`` have the blocks and groups of the last sent
+    checkpoint, which are not sent again. ``seed`` is that of the hashes of blocks, and ``chunks`` is the number of the next
+    chunk.
+
     Attributes:
         loaded_through: the state replaces the manifests up to this offset of the topic, even if they cover more: it may have a
             new operator that starts at offset 0.
-        previous_keys: those of the last confirmed or loaded checkpoint.
+        previous_keys: the record keys of the last confirmed or loaded checkpoint.
         writer: the current writer's name; empty before its claim, and when it is fenced.
         turn: the slot for the next manifest. The other one has the last confirmed manifest.
     """
@@ -318,7 +327,7 @@ class CheckpointStore:
         return fenced_places
 
     async def _stamp_round(self, publisher: Publisher, lines: Iterable[_WriterState]) -> None:
-        """Stamp the remaining uploads. The first lists of a process get a stamp too, which completes a move."""
+        """Write a stamp for the remaining uploads. The first lists of a process get one too, which outdates a moved folder."""
         uploaded_files = self.segments.uploaded_files
         has_lists = any(line.lists.pending for line in lines)
         if self._stamps is None or not (has_lists or self._stamps.is_behind(uploaded_files)):
@@ -391,7 +400,7 @@ class CheckpointStore:
         return list_tables_of(snapshot, place.topic, place.partition, version)
 
     def load_listed_table(self, name: str, partition: int, topic_id: str) -> ListedTable | None:
-        """Return a table's partition without a checkpoint. If it was restored, it may be of another ``topic_id``. Blocking.
+        """Return a table's partition from its list. If it was restored, it may be of another ``topic_id``. Blocking.
 
         Raises:
             StorageError: the storage does not answer, or the list is damaged.
@@ -410,12 +419,12 @@ class CheckpointStore:
         self.refuse_outdated_storage()
 
     def refuse_outdated_storage(self) -> None:
-        """Refuse a storage that has been set back to an older copy; see `require_current_storage`."""
+        """Raise `OutdatedStorageError` if the storage has been set back to an older copy. Blocking."""
         if self.storage is not None:
             require_current_storage(self.storage, self._read)
 
     async def adopt_storage(self, publisher: Publisher) -> None:
-        """Accept the storage as it is now, although it is outdated; see `StampWriter.adopt`."""
+        """Accept the storage as it is now, although it is outdated. All other copies of it become outdated."""
         if self._stamps is not None:
             await self._stamps.adopt(publisher)
 
@@ -452,7 +461,7 @@ class CheckpointStore:
         return unlinked_places
 
     async def remove_unused_files(self, publisher: Publisher, places: Iterable[StateId]) -> None:
-        """Sweep the partitions of the checkpoint topic that have these states; see `FileRemover.sweep`."""
+        """Remove the files that have been unused for the grace period, in the checkpoint partitions of these states."""
         await self.remover.sweep(publisher, sorted(set(map(self._at, places))))
 
     def load(self, places: Iterable[StateId]) -> dict[StateId, dict[str, Any]]:
@@ -464,7 +473,7 @@ class CheckpointStore:
         return {place: s for group in self.load_in_groups(places) for place, s in group.items() if s is not None}
 
     def load_in_groups(self, places: Iterable[StateId]) -> Iterator[dict[StateId, dict[str, Any] | None]]:
-        """Like `load`, but yield about `LOADED_BYTES` at a time, with None for places without a snapshot."""
+        """Yield the newest valid snapshots, about `LOADED_BYTES` at a time, with None for places without one. Blocking."""
         at = {place: self._at(place) for place in places}
         left = deque(scan(self._index.scan, at).values())
         while left:
@@ -542,7 +551,7 @@ def _has_segments(snapshot: Mapping[str, Any]) -> bool:
 
 
 def contested_error(place: StateId) -> CheckpointError:
-    """Return the error after `MAX_ATTEMPTS`."""
+    """Return the error for a state whose checkpoint another process has disturbed `MAX_ATTEMPTS` times."""
     return CheckpointError(
         f"another process keeps writing checkpoints of {place}",
         hint="look for a worker that has lost its connection to the group, or for a second `fluvial apply`, and stop it",

@@ -1,4 +1,4 @@
-"""The *table list* of a partition: a JSON file beside its files, with all that a checkpoint has about it.
+"""Writes and reads the *table list* of a partition: a JSON file beside its files, with all that a checkpoint has about it.
 
 Other tools read the table by it, backups copy what it names, and it outlives the checkpoints. The few rows that have no file
 yet are in it twice: as the arrays of the checkpoint, and as a Parquet file for other tools.
@@ -9,6 +9,9 @@ yet are in it twice: as the arrays of the checkpoint, and as a Parquet file for 
 
 Within a generation, workers never replace a list: the one with the greatest name counts. The version follows from the offset of
 the checkpoint's manifest, so a previous owner cannot set a table back, however late its upload arrives.
+
+A snapshot here is the content of a checkpoint, and a component is its part for one table or view: plain values and named arrays.
+The manifest is the record that completes a checkpoint. A group is a document that lists many files.
 """
 
 import json
@@ -53,10 +56,10 @@ class ListedTable:
     """A partition of a table, as of a checkpoint.
 
     Attributes:
-        partitions: how many its topic had.
-        description: that of the declaration with which it is stored.
-        component: as in a snapshot. Until `with_segments`, its arrays have stored files and groups in place of segments.
-        recent_files: those of the list that was read, which only other tools need.
+        partitions: the number of partitions that the table's topic had.
+        description: describes the declaration with which the table is stored.
+        component: the table's state. Until `with_segments`, its arrays have stored files and groups in place of segments.
+        recent_files: the Parquet copies of the newest rows, if the table was read from a list. Only other tools need them.
     """
 
     name: str
@@ -143,7 +146,7 @@ def write_list(storage: FileStorage, table: ListedTable) -> str:
 
 
 def rewrite_list(storage: FileStorage, table: ListedTable) -> None:
-    """Like `write_list`, in place of a list with the same version, which may be damaged."""
+    """Write a list and its groups in place of a list with the same version, which may be damaged. Blocking."""
 
     def put_or_repair(path: str, content: bytes) -> None:
         if storage.get(path) != content:
@@ -224,7 +227,7 @@ def _name_grouped_rows(table: ListedTable) -> list[str]:
 
 
 def find_newest_list(storage: FileStorage, folder: str) -> tuple[str, str]:
-    """Apply `choose_newest_list` to a partition's folder. Blocking."""
+    """Return the path and the version of the newest list in a partition's folder; both empty if there is none. Blocking."""
     return choose_newest_list(storage.list_sizes(f"{folder}/{LISTS}"))
 
 
@@ -352,7 +355,7 @@ def _list_needed_paths(
 
 
 def select_tables(components: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the components of a snapshot that are tables, with all that their lists have."""
+    """Return the components of a snapshot that are tables, each with the frozen states of its views added."""
     names = (name for name in components if name.startswith(TABLE_PREFIX))
     return {name: with_frozen_states(components[name], components) for name in names}
 
@@ -381,7 +384,7 @@ def encode_array(array: NDArray[Any]) -> tuple[str, tuple[int, ...], str]:
 
 
 def decode_array(dtype: str, shape: list[int], text: str) -> NDArray[Any]:
-    """Return the array whose `encode_array` this is."""
+    """Return an array from the values that `encode_array` has returned."""
     array = np.empty(shape, dtype)
     decompress_block(b64decode(text), array, shuffled=False)
     return array

@@ -1,4 +1,9 @@
-"""Which files the lists of saved rows need. `views.saved.folder` describes these lists, and gives their fields a meaning."""
+"""Encodes and decodes the lists of views' saved rows, and tells the removal of unused files which files they need.
+
+Saved rows are a view's rows as Parquet files in the storage. A list is a JSON file in the view's folder that names these files;
+the one with the highest version counts. Its fields are opaque here, except for ``runs``, the lists of files. `views.saved.folder`
+gives them their meaning. Optional rows only speed up queries that scan the view.
+"""
 
 import json
 import re
@@ -28,7 +33,7 @@ def has_optional_rows(content: bytes) -> bool:
 
 
 def decode_view_list(content: bytes, location: str) -> dict[str, Any] | None:
-    """Return its fields. Raises one of `LIST_ERRORS`, or `UnknownFormatError`."""
+    """Return the fields of a list; None for a dropped view. Raises one of `LIST_ERRORS`, or `UnknownFormatError`."""
     document = VIEW_LIST.parse(content, location)
     fields: dict[str, Any] | None = document["saved"]
     if document["checksum"] != _compute_checksum(fields):

@@ -1,4 +1,8 @@
-"""Reads the horizons of a table outside a worker. That needs neither its files nor more permissions than an import has."""
+"""Reads the horizons of a table outside a worker. That needs neither its files nor more permissions than an import has.
+
+A horizon is the time before which a task's events have expired. It is taken from the task's newest checkpoint, and raised by the
+expiry marks that the log has after that checkpoint.
+"""
 
 import asyncio
 from collections.abc import Mapping

@@ -1,6 +1,10 @@
 """Finds the plan with which each view is deployed. That decides which shuffle topic it uses, and how often.
 
 A catalog has the plans that new views would get. Whoever follows the records of running views needs the deployed ones instead.
+
+A plan is identified by its digest. The deployment record has the digest of each rebuilt view, and workers record those of the
+other views in a control topic. A view's first plan is that of the oldest planner, in which the view has a shuffle topic of its
+own.
 """
 
 from collections.abc import Sequence
@@ -40,7 +44,10 @@ def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: Depl
 
 
 def read_running_catalog(settings: Settings, catalog: Catalog) -> Catalog:
-    """Return a catalog in which all views have their deployed plans. Blocking; raises like `read_deployed_catalog`."""
+    """Return a catalog in which all views have their deployed plans, also those without a shuffle topic. Blocking.
+
+    Raises `TransportError` if Kafka does not answer.
+    """
     if not catalog.tables:
         return catalog
     deployment = read_deployment(settings)

@@ -6,6 +6,10 @@
 4. The log from the table's recorded first offset. If Kafka has deleted that too, the table is overtaken like any other step.
 
 Retention may overtake a new table while it reads the log. The views still have their forks then, which count as copies.
+
+A state is returned as a component: the part of a checkpoint for one table. A private copy has the rows of a table that a view of
+an earlier release has stored for itself. A fork is a view's own version of the stored table, which shares its files. A step is
+overtaken if Kafka has deleted records that it has not read. When copies are merged, the base is the best one.
 """
 
 import logging
@@ -38,7 +42,7 @@ _ROW_OPTIONS = ("time", "identity", "primary key", "version")
 
 @dataclass(frozen=True, slots=True)
 class TableSources:
-    """What there is of one partition of a table.
+    """Everything from which one partition of a table can get its first state.
 
     Attributes:
         log_start: the first offset that Kafka has.
@@ -109,7 +113,7 @@ def begin_table(sources: TableSources, own_state: Component | None = None) -> Co
 
 
 def _rank_as_base(copy: TableCopy, log_start: int) -> tuple[int, ...]:
-    """Of copies that have read the same records, the one with fewer rows has applied more erasures."""
+    """Return a sort key that puts the best copy first. After the same records, fewer rows mean more applied erasures."""
     gap = max(log_start - copy.next_offset, 0)
     return gap, copy.missing_records, -copy.next_offset, copy.rows.summary.rows, not copy.rows.has_ids, -len(copy.types)
 

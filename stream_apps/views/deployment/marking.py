@@ -1,4 +1,6 @@
-"""What a command needs around the marks that it writes into the tasks of a table.
+"""Makes sure that a table's records have reached its tasks, before a command writes marks (such as an erasure) there.
+
+A table's router copies its records from the table's topic to the partitions of the tasks, in batches called packs.
 
 A mark only reaches the records before it, so these must be routed first.
 All functions block, and raise a `FluvialError` if a server does not answer.
@@ -42,7 +44,7 @@ def route_acknowledged_records(settings: Settings, catalog: Catalog, name: str) 
 
 
 def _wait_for_router(settings: Settings, table: SqlTable, ends: Mapping[int, int], stall_seconds: float) -> bool:
-    """Return whether it has reached some ends."""
+    """Return whether the router reaches the offsets ``ends``. Give up after ``stall_seconds`` without progress."""
     deployment = read_deployment(settings)
     name = TABLE_PREFIX + table.name
     is_rebuilding = name in deployment.rebuilds and deployment.rebuilds[name].is_unfinished
@@ -77,7 +79,7 @@ def _route_without_workers(settings: Settings, catalog: Catalog, table: SqlTable
 
 
 async def _run_router(route: "Route", ends: Mapping[int, int]) -> list[int]:
-    """Return its position, once that has reached some ends."""
+    """Run a router until it has reached the offsets ``ends``. Return its next offset in each partition."""
     from fluvial.stream_apps.views.routing.router import Router
 
     async def publish(records: list[ProducerRecord]) -> None:

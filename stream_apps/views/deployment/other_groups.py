@@ -1,4 +1,8 @@
-"""Finds other worker groups that store the same table. Only in division 0 do they all read the same marks."""
+"""Finds other worker groups that store the same table, but do not get the marks of this group's erasures and deletions.
+
+In division 0, all groups read the table's own topic, and so the same marks. After a resize, a group reads its marks from the task
+topic of its division instead.
+"""
 
 from contextlib import closing
 

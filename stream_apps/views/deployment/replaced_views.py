@@ -2,6 +2,9 @@
 
 It continues its state and generation under the name ``former:VIEW``. Its plan exists only in workers that ran it before the
 change. Nothing depends on it: in any other worker it ends, and its table keeps the rows that it has.
+
+When a worker reloads, the functions here add that version's steps and encoders to those of the new revision. A `StageFactory` has
+the plans from which the worker creates the stage of each partition; ``running`` is the one from before the reload.
 """
 
 from dataclasses import dataclass, replace
@@ -51,7 +54,7 @@ def add_replaced_encoders(writers: TopicEncoders, running: TopicEncoders, factor
 
 
 def _with_current_tables(view: PlannedView, factory: StageFactory) -> PlannedView | None:
-    """Return None if a column that the view reads is gone, or has another type."""
+    """Return the view with the new declarations of its tables; None if a column that it reads is gone, or has another type."""
     tables = {step.table.name: step.table for plan in factory.plans.values() for step in plan.tables}
     if not view.tables.keys() <= tables.keys():
         return None

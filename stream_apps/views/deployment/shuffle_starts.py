@@ -1,4 +1,4 @@
-"""Where each generation of a view begins in the shuffle topic of all views.
+"""Records and reads the offsets at which each generation of a view begins in the shuffle topic that all views share.
 
 All workers must use the same offsets, and these must precede the view's first record. So a worker that finds no start proposes
 one before it runs the view, and the first proposal in the deployment topic counts. Each proposal has a key of its own, so

@@ -1,11 +1,13 @@
 """Reads a stored table outside a worker: its newest checkpoints, and the records that the log has after them.
 
-It follows the deployed division, whichever the catalog has. What no router has copied to the tasks yet is routed in memory.
+Queries and commands use it. It follows the deployed division (the way in which keys are divided among tasks), even if the catalog
+has another one. A router copies records from the table's own topic, the origin, to the partitions of the tasks. The reader routes
+the records that no router has copied yet in memory. A fork of a table is a copy that shares its files.
 
-with TableReader(settings, catalog, "readings") as reader:
-    for partition in reader.read().values():
-        for rows in partition.table.scan():
-            ...
+    with StoredTableReader(settings, catalog, "readings") as reader:
+        for partition in reader.read().values():
+            for rows in partition.table.scan():
+                ...
 """
 
 import asyncio
@@ -87,11 +89,11 @@ class TablePartition:
 
 @dataclass(frozen=True, slots=True)
 class PendingRead:
-    """A read whose end offsets are fixed. Its reader must do nothing else before ``finish``, which applies the log.
+    """A read whose end offsets are fixed. Its reader must not be used until ``finish`` has applied the log up to them.
 
     Attributes:
         may_have_horizon: whether the declaration, the deployment or a checkpoint shows a present or previous retention.
-        unstored_records: about so many are not in a checkpoint, and need to be applied.
+        unstored_records: about how many records are not in a checkpoint, and need to be applied.
     """
 
     may_have_horizon: bool
@@ -102,8 +104,9 @@ class PendingRead:
 class StoredTableReader:
     """Reads one table. Blocking, and not thread-safe.
 
-    A further read only costs what has happened since, and leaves earlier results as they are.
-    Methods raise a `FluvialError` if a server does not answer, or the checkpoints are damaged.
+    The reader keeps its state, so a second read only processes the checkpoints and records that were written since the first. The
+    tables that earlier reads have returned do not change. Methods raise a `FluvialError` if a server does not answer, or the
+    checkpoints are damaged.
 
     Attributes:
         check: is called often during a read, which it can end with an exception.
@@ -135,7 +138,7 @@ class StoredTableReader:
         # By partition: the newest checkpoint with its offset in the checkpoint topic, and what `read` has made of it.
         self._checkpointed: dict[int, tuple[int | None, TablePartition]] = {}
         self._current: dict[int, TablePartition] = {}
-        # The latter with the unrouted records, at made-up offsets. Empty whenever that has changed.
+        # ``_current`` plus the unrouted records, at made-up offsets. It is emptied whenever ``_current`` changes.
         self._ahead: dict[int, TablePartition] = {}
 
     def _use_catalog(self, catalog: Catalog, name: str) -> None:
@@ -173,7 +176,7 @@ class StoredTableReader:
                 self._follow_deployment()
 
     def begin_read(self) -> PendingRead:
-        """Do the quick part of `read`. It leaves out all later records, and may fail during a resize."""
+        """Load the checkpoints and fix the end offsets: the quick part of `read`. It may fail during a resize."""
         task_ends = self._begin_task_read()
         table = self._step.table
         origin_places = partitions_of({table.topic: self._shapes[table.topic].partitions})
@@ -194,7 +197,7 @@ class StoredTableReader:
         )
 
     def read_tasks(self) -> dict[int, TablePartition]:
-        """Like `read`, without the unrouted records. Only these rows have the ids and offsets that workers give them."""
+        """Return all partitions without the unrouted records. Only these rows have the ids and offsets that workers give them."""
         return self._finish_task_read(self._begin_task_read())
 
     def _begin_task_read(self) -> dict[int, int]:
@@ -210,7 +213,7 @@ class StoredTableReader:
         return {number: self._current[number].fork() for number in end_offsets}
 
     def follow_log(self, observe: Callable[[TableUpdate], None]) -> None:
-        """Pass on what each record since the last `read_tasks` does, also if a newer checkpoint has it."""
+        """Call ``observe`` with the effect of the records since the last `read_tasks`, even if a newer checkpoint has them."""
         ends = self._admin.last_stable_offsets((self._topic, number) for number in self._current)
         self._advance({number: end for (_, number), end in ends.items()}, observe)
 
@@ -235,7 +238,7 @@ class StoredTableReader:
         return {number: self._checkpointed[number][1].fork() for number in numbers}
 
     def find_lacks(self, tables: Sequence[StoredTable]) -> TableLacks:
-        """Return what the partitions that it has read lack."""
+        """Return which records and columns are missing from ``tables``, the partitions that this reader has returned."""
         return find_lacks(self._step.table, self._avro_schema, [table.history for table in tables], self._registry)
 
     def _follow_deployment(self) -> dict[int, int]:
@@ -340,7 +343,7 @@ class StoredTableReader:
             )
 
     def _advance(self, end_offsets: Mapping[int, int], observe: Callable[[TableUpdate], None]) -> None:
-        """Replace partitions after each batch, so that an interrupted read is not in vain."""
+        """Apply the log up to ``end_offsets``. Each batch is kept at once, so that an interrupted read is not in vain."""
         ranges = {
             number: (partition.next_offset, end_offsets[number])
             for number, partition in self._current.items()

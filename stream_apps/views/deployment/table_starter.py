@@ -1,4 +1,8 @@
-"""Adds the tables that a worker's checkpoint lacks to that snapshot. `first_state` decides what they begin with."""
+"""Gives the tables that a worker's checkpoint lacks a first state, before the worker restores a partition.
+
+A snapshot is the content of a checkpoint, with a component for each table and view. A missing table is taken from its list (the
+JSON file that describes it in the storage), or else from the copies that views have of it; `first_state` makes that choice.
+"""
 
 import logging
 from collections.abc import Mapping
@@ -20,7 +24,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class TableStarter(StateStarter):
-    """Blocking. ``stage`` is not restored yet, and ``checkpoint`` is its snapshot as it was stored."""
+    """Completes the snapshot of one partition. Its methods block.
+
+    ``stage`` is not restored yet, and ``checkpoint`` is its snapshot as it was stored.
+    """
 
     stage: PartitionStage
     checkpoint: Snapshot | None

@@ -1,4 +1,8 @@
-"""Aligns the inputs of a partition at their barriers.
+"""Aligns the inputs of a view's partition at their barriers, so that its nodes process one epoch at a time.
+
+A channel is one input: the table, an exchange (a repartition), or a scanned view (a view that this one reads). A sender is one
+partition of a channel. It sends entries: changes, barriers, and purges (requests to remove the traces of an erasure from the
+stores). The goal is the epoch on which the nodes work. Below, ``|10`` is the barrier of epoch 10, and letters are changes.
 
 Each sender of each input has a queue. What precedes its first barrier goes to the nodes at once, and the rest waits:
 
@@ -8,7 +12,7 @@ Each sender of each input has a queue. What precedes its first barrier goes to t
 Sender 1 has left out epoch 10, so nobody can finish it. The goal is 20: b goes to the nodes, and c and d wait for its end.
 Therefore a lost, repeated or overtaken barrier does no harm, and any worker may write the next one.
 
-A scanned view is a passive sender. It also has the barriers of that view and its other readers, which start no epoch here.
+A scanned view is a passive sender. Its queue also has the barriers of its other readers, which start no epoch here.
 """
 
 from collections import Counter, deque
@@ -105,11 +109,11 @@ class Aligner:
         return any(isinstance(entry, Segment) for entry in self._queues.get(sender, ()))
 
     def append(self, sender: Sender, entry: Segment | Purge) -> None:
-        """Let changes or a purge wait."""
+        """Add changes or a purge to the queue of a sender."""
         self._queues.setdefault(sender, deque()).append(entry)
 
     def add_barrier(self, sender: Sender, barrier: EpochEnd) -> bool:
-        """End an epoch of a sender, whose epochs ascend. Return whether all others of its channel were ahead of it."""
+        """End an epoch of a sender, whose epochs ascend. Return whether all other senders of its channel were ahead of it."""
         reached = self._reached[sender.channel]
         slowest = self._slowest[sender.channel]
         reached[sender.partition] = barrier.epoch
@@ -146,7 +150,7 @@ class Aligner:
                     yield sender, entry
 
     def list_aligned(self) -> set[int]:
-        """Return the channels of which the nodes have got exactly the changes of the goal."""
+        """Return the channels whose changes the nodes have got exactly up to the barriers of the goal."""
         counts = Counter(channel for channel, _ in self._list_goal_barriers())
         return {channel for channel, count in counts.items() if count == len(self._reached[channel])}
 
@@ -159,13 +163,13 @@ class Aligner:
         return min((barrier.next_offset for barrier in barriers.values()), default=0)
 
     def begin_after(self, epoch: int) -> None:
-        """Let a new aligner have finished an epoch."""
+        """Let a new aligner start as if all senders had finished ``epoch``."""
         self.goal = self.finished = self.newest = epoch
         self._reached = {channel: [epoch] * len(epochs) for channel, epochs in self._reached.items()}
         self._slowest = dict.fromkeys(self._reached, epoch)
 
     def give_up(self, epoch: int) -> None:
-        """Leave out all epochs up to one."""
+        """Skip all epochs up to and including ``epoch``, without finishing them."""
         self.goal = self.finished = epoch
 
     def _list_goal_barriers(self) -> dict[Sender, EpochEnd]:
@@ -215,5 +219,5 @@ def _are_barriers(entries: Iterable[Entry]) -> bool:
 
 
 def _find_epoch(entries: Iterable[Entry], earliest: int) -> int:
-    """Return the first epoch of a sender from one on; that one, if the sender has not got so far."""
+    """Return the first epoch from ``earliest`` on that has a barrier in a queue, or else ``earliest``."""
     return next((entry.epoch for entry in entries if isinstance(entry, EpochEnd) and entry.epoch >= earliest), earliest)

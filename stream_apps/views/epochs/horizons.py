@@ -1,6 +1,9 @@
-"""Which horizons hold for all that follows an epoch, in one partition of a view.
+"""Tracks the horizons of a view's input in one partition, so that its nodes know which stored rows they may drop.
 
-A barrier has the horizon of its sender. The senders of a partition are at different epochs, so each horizon waits for its own.
+A horizon is the time before which a table's events have expired. A channel is one input of the partition (the table, a
+repartition, or another view), and a sender is one partition of a channel. Each barrier carries the horizon of its sender. Senders
+are at different epochs, so a horizon only counts from the epoch on with which it was sent, and only when all senders have reached
+it.
 """
 
 from collections.abc import Mapping
@@ -32,7 +35,7 @@ class _StoredHorizon(NamedTuple):
 
 
 class Horizons:
-    """The horizons of all senders, whose number ``senders`` has by channel. Without expiry marks, it has no state."""
+    """The horizons of all senders; ``senders`` has their number by channel. Without expiry marks, it has no state."""
 
     def __init__(self, view: PlannedView, place: str, senders: Mapping[int, int]) -> None:
         self._tables = sorted(view.tables)
@@ -55,11 +58,11 @@ class Horizons:
                 self.add_horizons(Sender(channel, partition), 0, of_channel)
 
     def add_mark(self, offset: int, horizon_ms: int) -> None:
-        """Note that the table of this partition has no older events after an offset."""
+        """Note an expiry mark: after ``offset``, the table of this partition has no events before ``horizon_ms``."""
         self._marks.append(_Mark(offset, horizon_ms))
 
     def end_table_epoch(self, epoch: int, next_offset: int) -> None:
-        """Note that an epoch has the table's records before an offset."""
+        """Assign the expiry marks before ``next_offset`` to the epoch that the table has just ended."""
         while self._marks and self._marks[0].offset < next_offset:
             self.add_barrier(Sender(TABLE), epoch, self._marks.pop(0).horizon_ms)
 

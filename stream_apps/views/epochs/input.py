@@ -1,7 +1,12 @@
-"""Divides the input of a view into epochs. It follows from the log alone, and knows nothing of Kafka.
+"""Divides the input of a view into epochs. The result follows from the log alone, and this module knows nothing of Kafka.
+
+`EpochInput` holds changes back, and admits them to the view's nodes (its `Dataflow`) one epoch at a time, in bounded portions. A
+channel is one input of a partition: the table, an exchange (a repartition), or a scanned view (a view that this one reads). A
+sender is one partition of a channel. The goal is the epoch on which the nodes work. A purge removes the traces of an erasure from
+the nodes' stores. A place is a table or the shuffle topic, in whose partitions nodes run.
 
 The rows of a view without exchanges depend on one partition each. Its epochs are local: each mark ends one, named by its time.
-That changes for good at the first barrier that names it, because a view that reads it needs the same cut in all partitions.
+That changes for good at the first barrier that names the view, because a reader of it needs the same cut in all partitions.
 """
 
 import sys
@@ -41,7 +46,7 @@ COLLECTED_ROWS = 1_000
 
 
 class _StoredProgress(NamedTuple):
-    """The start of the array ``progress``; see `EpochInput`. The numbers of the ended exchanges follow."""
+    """The flags and the skipped epoch of an `EpochInput`, which begin the array ``progress``. The ended exchanges follow."""
 
     has_epochs: int
     is_epoch_open: int
@@ -67,10 +72,10 @@ class EpochInput:
     """Holds the input of a view in one partition, and admits it to the `Dataflow` one epoch at a time.
 
     Attributes:
-        has_epochs: only `upgrade` turns this off.
+        has_epochs: whether barriers hold input back. It is only false for plans of an earlier release.
         is_local: whether this partition ends epochs without waiting for other partitions.
         skipped_epoch: the last epoch that this partition of a table could not cut out of its records.
-        last_barrier: the last one that this partition of a table has read in this process.
+        last_barrier: the last barrier that this partition of a table has read in this process.
         has_purged: whether the open epoch has had an erasure. Until its end, unpublished rows and alerts may have that id.
     """
 
@@ -169,7 +174,7 @@ class EpochInput:
 
     @property
     def awaited_ms(self) -> int:
-        """See `RecentChanges`."""
+        """The broker time of a change for which the last epoch was too early, or 0. The next epoch should include it."""
         return self._recent.awaited_ms
 
     @property
@@ -184,14 +189,14 @@ class EpochInput:
     # --- input
 
     def begin_with(self, table: StoredTable) -> None:
-        """See `Inbox.begin_with`."""
+        """Give the nodes of a new view the stored rows of its table as their first input."""
         if self._dataflow.reads_table:
             self._dataflow.inbox.begin_with(table)
         else:
             self._is_epoch_open = True
 
     def continue_after(self, settled: Sequence["EpochInput"]) -> None:
-        """Begin as if all senders had ended the last epoch of some inputs, none of which is dirty."""
+        """Begin as if all senders had ended the last epoch of ``settled``: the inputs before a resize, with no work left."""
         epoch = max(one.finished_epoch for one in settled)
         self.has_epochs = True
         self.is_local = all(one.is_local for one in settled)
@@ -199,7 +204,10 @@ class EpochInput:
         self.horizons.begin_with(settled[0].horizons.advance_to(epoch))
 
     def receive_rows(self, changes: pa.Table, store_changes: Callable[[], Segment] | None = None) -> None:
-        """Take changes of the table, with the offsets and times of their records; see `TableUpdate`."""
+        """Take changes of the table, with the offsets and times of their records.
+
+        If views share a large batch, ``store_changes`` returns the one segment that holds it for all of them.
+        """
         if store_changes is not None:
             self._queue_collected()
             self._keep_rows(changes, store_changes)
@@ -237,7 +245,7 @@ class EpochInput:
             self.receive(_TABLE_SENDER, Purge(mark if mark.expiring_tables else None))
 
     def receive_deletion(self, removals: pa.Table, table: StoredTable, time_ms: int) -> None:
-        """Take the events that a mark with this broker time has deleted. No earlier epoch may include that."""
+        """Take the events that a mark at the broker time ``time_ms`` has deleted. No earlier epoch may include the deletion."""
         self._receive_removals(removals, table)
         self._recent.note_bypassed(time_ms)
 
@@ -247,9 +255,9 @@ class EpochInput:
         self._replaced.append(Segment(self._workspace, serialize_rows(removals.select(names)), is_brief=True))
 
     def pass_replacements(self, table: StoredTable) -> None:
-        """Pass on those removals with all waiting changes. It must precede each refresh, erasure and expiry.
+        """Pass on the removals of replaced events with all waiting changes. Call it before each refresh, erasure and expiry.
 
-        They wait until then because a fold needs the table to remove an event, at an offset that does not depend on how the
+        Removals wait because a fold (a windowed aggregate) needs the table for them, at an offset that is independent of how the
         log was fetched. No epoch and no portion divides a message, so no row is published with only half of a replacement.
         """
         if not self._replaced:
@@ -364,7 +372,7 @@ class EpochInput:
     # --- refreshes
 
     def admit_portion(self, *, is_backlog: bool) -> bool:
-        """Give the nodes a portion of the current epoch, before they run. Return whether it was `is_due`."""
+        """Give the nodes a portion of the current epoch, before they run. Return the value that `is_due` had before."""
         self._queue_collected()
         if not self._is_shuffled:
             self._advance_table(is_backlog=is_backlog)
@@ -429,7 +437,7 @@ class EpochInput:
                 break
 
     def end_exchanges(self, open_channels: Set[int]) -> dict[int, int]:
-        """Return the barriers of the exchanges that have now got all changes of the goal."""
+        """End the goal in the exchanges that have now got all its changes. Return the epoch of each one's barrier."""
         busy_nodes = self._dataflow.list_busy_nodes()
         ending = [
             number

@@ -1,4 +1,8 @@
-"""Holds the changes of a view until their epoch is finished. Rows that come and go meanwhile are never published."""
+"""Holds the changes of a view until their epoch is finished. Rows that come and go meanwhile are never published.
+
+The changes wait in a store (sorted runs of changes on disk), and leave in portions of a bounded size. While one epoch's changes
+are leaving, new ones are held in a second store.
+"""
 
 from dataclasses import replace
 from functools import partial
@@ -19,8 +23,8 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, Merg
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# The policy of released plans that do not sort backlogs.
-# Its removals are those of published rows, so no merge would get rid of them.
+# The merge policy for plans of earlier releases, which do not sort backlogs.
+# The stored removals are those of published rows, so no merge would get rid of them.
 _FORMER_POLICY = MergePolicy(max_removed_share=1.0)
 # Each portion reads a page of every run, and a small cache should hold all of these.
 _POLICY = replace(READ_ONCE, large_merge_factor=24)
@@ -28,10 +32,10 @@ _ALL_ROWS = Regions.of_scopes(np.zeros(1, np.int64))
 
 
 class OutputBuffer:
-    """Holds the output of a view until it may be published. That of a large epoch waits on disk, and leaves in portions.
+    """Holds the output of a view until it may be published. The output of a large epoch waits on disk, and leaves in portions.
 
-    The ids order these. But if the view has an `id_key`, that comes first. The nodes may give the row of a key another id, and
-    its removal must not follow its addition.
+    Changes leave in the order of their row ids. If the view's published ids follow from a key (`id_key`), they are first ordered
+    by that key: the nodes may give the row of a key another id, and the old row's removal must not follow the new row's addition.
     """
 
     def __init__(
@@ -51,7 +55,7 @@ class OutputBuffer:
         return bool(self._held.runs or self._leaving.runs)
 
     def hold(self, changes: pa.Table | None) -> None:
-        """Add changes after which the rows may be those of no epoch."""
+        """Keep changes that may not be published yet, because the rows after them may be those of no complete epoch."""
         if changes is not None:
             zeros = np.zeros(len(changes), np.int64)
             positions = (

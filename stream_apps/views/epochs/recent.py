@@ -1,7 +1,10 @@
-"""The newest changes of a table, whose epoch is not known yet.
+"""Queues the newest changes of a table for one view, until a barrier tells to which epoch they belong.
 
-Barriers reach the partitions one after another. If their offsets ended an epoch, it could have an order and lack the payment that
+Barriers reach the partitions one after another. If their offsets ended an epoch, it could have an order and lack a payment that
 was acknowledged before it. So the time of a barrier decides, which is a little earlier than any of its records.
+
+Changes are taken from the queue when they go to the view's nodes. Waiting batches are kept as segments: immutable rows in memory
+or in the disk cache.
 """
 
 import math
@@ -44,14 +47,14 @@ class RecentChanges:
     Attributes:
         names: the columns of the changes.
         newest_ms: the latest broker time of any change so far.
-        taken_ms: the same of the changes that have left. No earlier epoch is possible any more.
+        taken_ms: the latest broker time of the changes that have been taken. No earlier epoch is possible any more.
         awaited_ms: a time that the last epoch was too early for, or 0. It guides the next if `newest_ms` is wrong.
     """
 
     def __init__(self, workspace: Workspace, fields: Sequence[str]) -> None:
         self._workspace = workspace
         self.names = [ID, SIGN, RECORD_OFFSET, RECORD_TIME, *fields]
-        # Only the last can be a table: an epoch usually takes that before it has to be stored.
+        # Only the last batch can be an Arrow table: an epoch usually takes it before it has to be stored.
         self._batches = deque[Segment | pa.Table]()
         # The first segment may still have changes before this offset, which have left.
         self._taken_before = 0
@@ -92,7 +95,10 @@ class RecentChanges:
         self.taken_ms = max(self.taken_ms, time_ms)
 
     def take_epoch(self, time_ms: int, max_time_ms: float) -> list[TakenBatch] | None:
-        """Like `take_through`, but return None if later changes have left already. Wrong times are forgotten afterwards."""
+        """Take the changes of the epoch that ends at ``time_ms``; None if later changes have been taken already.
+
+        Times after ``max_time_ms`` come from a wrong clock. They do not end the epoch, and are forgotten afterwards.
+        """
         if time_ms < self.taken_ms <= max_time_ms:
             self.awaited_ms = self.taken_ms
             return None
@@ -105,7 +111,7 @@ class RecentChanges:
         return batches
 
     def take_through(self, time_ms: int, max_time_ms: float = math.inf) -> list[TakenBatch]:
-        """Remove and return the changes before the first record with a later time. One after ``max_time_ms`` is wrong."""
+        """Remove and return the changes before the first record later than ``time_ms``, ignoring times after ``max_time_ms``."""
         batches = []
         has_later = False
         while self._batches and not has_later:
@@ -136,7 +142,7 @@ class RecentChanges:
         return batches
 
     def take_settled(self) -> list[TakenBatch]:
-        """Take what it had at the previous call. A barrier that cuts the newer changes may be on its way."""
+        """Take the changes that were queued at the previous call. A barrier that cuts the newer ones may be on its way."""
         batches = self.take_through(self._settled_ms)
         self._settled_ms = self.newest_ms
         return batches
@@ -171,7 +177,7 @@ class RecentChanges:
 
 
 def _select_rows(changes: pa.Table, is_selected: Mask) -> pa.Table:
-    """Like `take_rows`, but without a copy of consecutive rows."""
+    """Return the selected rows, without a copy if they are consecutive."""
     first = int(is_selected.argmax())
     end = first + int(np.count_nonzero(is_selected))
     return changes[first:end] if is_selected[first:end].all() else take_rows(changes, is_selected)

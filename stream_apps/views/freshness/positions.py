@@ -1,4 +1,8 @@
-"""The metadata of the workers' committed offset: the positions of a partition's views, and how its table is declared."""
+"""Encodes the positions of a partition's views in the metadata of the workers' committed offset, and decodes them.
+
+A position says up to which offset a view's output is in Kafka, and which epoch it has finished. Readers need it to tell how fresh
+a view is. The metadata also has a digest of the declaration of the partition's table.
+"""
 
 import asyncio
 import base64
@@ -49,7 +53,7 @@ def _encode(positions: Mapping[str, ViewPosition], table_digest: str) -> str:
 
 @lru_cache(1024)  # each view of a partition asks
 def decode_positions(metadata: str) -> Mapping[str, ViewPosition]:
-    """Undo `encode_positions`. The commits of earlier releases and of Kafka's tools have no positions."""
+    """Return the positions in a commit's metadata, by view. The commits of earlier releases and of Kafka's tools have none."""
     if not _has_positions(metadata):
         return {}
     try:
@@ -81,7 +85,7 @@ class ConfirmedPositions:
         self._pending = deque[tuple[Mapping[str, ViewPosition], list[asyncio.Task[None]]]]()
 
     def add(self, positions: Mapping[str, ViewPosition], deliveries: Iterable[asyncio.Task[None]]) -> None:
-        """Note positions that count when some tasks have ended. If one fails, the worker commits nothing any more."""
+        """Note positions that count once the ``deliveries`` of their output have ended. If one fails, commits stop."""
         self._pending.append((positions, list(deliveries)))
         self._confirm()
 

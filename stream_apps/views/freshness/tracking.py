@@ -1,7 +1,9 @@
-"""Follows the records that a view's tables have at one moment, until their rows are in Cassandra.
+"""Finds out through which time a view is complete in Cassandra, and what it waits for.
 
-Such a probe notes the ends of the first topics, and waits until their readers have passed these. Only then does it note
-the ends of the next topics. It compares offsets, so a reader who waits for it depends on no clock but their own.
+Records pass a copier (for an external topic), a router (which sends them to tasks), the workers and a sink. A probe follows the
+records that the view's tables have at one moment. It notes the ends of the first topics, and waits until their consumers have
+passed these. Only then does it note the ends of the next topics. When the sink has passed its ends, the view is complete through
+the probe's time. Probes compare offsets, so a reader who waits for one depends on no clock but their own.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -30,10 +32,10 @@ class Offsets:
     """The offsets of the consumer groups by topic. They were read after ``time_ms``, in the order in which records pass them.
 
     Attributes:
-        copiers: those in the source of each copied topic.
+        copiers: the copiers' offsets in the source of each copied topic.
         rebuilding: the views with which `fluvial apply` has not finished.
-        routers: those in the topic of each routed table.
-        open_transactions: the topics of tables in which a producer has one.
+        routers: the routers' offsets in the topic of each routed table.
+        open_transactions: the topics of tables in which a producer has an open transaction.
     """
 
     time_ms: int
@@ -58,7 +60,7 @@ class ViewFreshness:
     Attributes:
         complete_through: in epoch ms, and None while unknown.
         waiting_for: what keeps it from advancing, with the topic and the partition.
-        cause: the same by the names of tables.
+        cause: the same reason, with the name of a table instead of a partition.
         waited_seconds: for how long all observations have found records on their way.
         lag_seconds: the lag that the view declares.
     """
@@ -80,7 +82,11 @@ class _Wait(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Probe:
-    """Each step says what it waits for, and there is none at its end. Unless it ``is_exact``, it has the time of an epoch."""
+    """One probe. ``steps`` yields what it waits for, and ends when the probe's records are in Cassandra.
+
+    If it ``is_exact``, ``time_ms`` is when its offsets were read. Otherwise, that is the time of an epoch that workers have
+    published.
+    """
 
     time_ms: int
     steps: Iterator[_Wait]
@@ -88,7 +94,7 @@ class _Probe:
 
 
 def _thin_out(probes: Sequence[_Probe]) -> list[_Probe]:
-    """Make room for one more, by dropping those with the closest neighbours. So the rest cover the whole wait evenly."""
+    """Make room for one more probe, by dropping those with the closest neighbours. So the rest cover the whole wait evenly."""
     kept = list(probes)
     while len(kept) >= MAX_PROBES:
         del kept[min(range(1, len(kept) - 1), key=lambda number: kept[number + 1].time_ms - kept[number - 1].time_ms)]
@@ -96,7 +102,7 @@ def _thin_out(probes: Sequence[_Probe]) -> list[_Probe]:
 
 
 class FreshnessTracker:
-    """The probes of one view. ``confirmed_ms`` is the `Offsets.time_ms` of the last one that has ended."""
+    """Runs the probes of one view. ``freshness`` has the result, and ``confirmed_ms`` the time of the last ended exact probe."""
 
     def __init__(self, view: PlannedView) -> None:
         self._view = view
@@ -115,7 +121,7 @@ class FreshnessTracker:
         self._view = view
 
     def update(self, offsets: Offsets) -> None:
-        """Begin a probe, and advance all."""
+        """Begin a probe with newly read offsets, advance all probes, and update ``freshness``."""
         if not self.freshness.waiting_for or offsets.time_ms - self._offsets.time_ms > MAX_OBSERVATION_GAP_MS:
             self._waiting_since_ms = offsets.time_ms
         self._offsets = offsets
@@ -147,7 +153,7 @@ class FreshnessTracker:
         return ViewFreshness(self._view.name, complete_through, *wait, waited_seconds, lag_seconds)
 
     def _update_positions(self) -> None:
-        """While it is the turn of other views, the last position remains a lower bound."""
+        """Read the view's positions from the workers' commits. If a commit had no room for it, the last remains a lower bound."""
         for topic in self._view.topics.values():
             for at in self._offsets.workers[topic]:
                 positions = decode_positions(at.metadata)
@@ -222,7 +228,11 @@ class FreshnessTracker:
         return None
 
     def _find_published_epoch(self) -> int:
-        """Return a time for which workers have published all. A view that stays behind ends no other probe for long."""
+        """Return a time through which workers have published all rows, or 0.
+
+        A probe that begins there lets the time of a view advance even while the view stays behind, and its exact probes do not
+        end.
+        """
         view = self._view
         now_ms = self._offsets.time_ms
         if not view.table_topics or any(table.topic in self._offsets.copiers for table in view.tables.values()):
@@ -241,7 +251,7 @@ class FreshnessTracker:
 
 
 class CopyTracker:
-    """The probes of an external table, which is read from its copy. ``confirmed_ms`` is as in `FreshnessTracker`."""
+    """Runs the probes of an external table, which only wait for its copier. ``confirmed_ms`` is the last ended probe's time."""
 
     def __init__(self) -> None:
         # The time of each probe, and the ends that the source had then.

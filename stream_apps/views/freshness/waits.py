@@ -1,4 +1,4 @@
-"""Tells workers that someone waits for a view, so that they ignore its ``lag`` for a moment.
+"""Tells workers that someone waits for a view, so that they refresh it at once, although its ``lag`` allows a delay.
 
 A reader commits its current time as the offset of the view's result topic, in a consumer group that consumes nothing. So it needs
 no permission to write into any topic, and leaves no records behind. Workers only notice that the number has changed. The reader
@@ -41,7 +41,7 @@ class WaitAnnouncer:
         return CommittedOffsets(self._settings.kafka, name_wait_group(self._settings.worker.group))
 
     def announce(self, views: Iterable[PlannedView]) -> None:
-        """Announce a wait for those of some views that have a lag. Blocking."""
+        """Announce a wait for each of these views that has a lag. Blocking."""
         self.announce_topics(view.result_topic for view in views if view.declared.lag_ms)
 
     def announce_topics(self, result_topics: Iterable[str]) -> None:

@@ -1,6 +1,9 @@
 """The rows of a view that its alerts report when they fire, as the API writes them in JSON.
 
 Only present rows are kept, and those that wait for the alerts to begin. So an erased row leaves like any other.
+
+An identity is the key and the time of an alert; all rows with the same identity share one alert. A row is deferred if it has
+appeared before the view's alerts have begun, and must fire afterwards even if it is gone by then.
 """
 
 import json
@@ -56,14 +59,14 @@ class AlertRows:
                 self._present[identity] = (*self._present.get(identity, ()), (ids[number], text))[-ROWS_PER_ALERT:]
 
     def _encode(self, changes: pa.Table) -> list[str]:
-        """Take the way of stored rows, so that the values have the types that all readers get."""
+        """Return rows as JSON. They are converted to Cassandra's cells and back, to get the types that all readers get."""
         layout = self._view.layout
         cells = store_rows(layout, name_results(self._view, changes), numbers_of(changes, ID), 0)
         texts: list[str] = json_rows(read_values(layout, cells, [name for name, _ in layout.columns])).to_pylist()
         return texts
 
     def find(self, identity: Identity) -> str | None:
-        """Return the row of an alert; None if it is too large, or older than the state of this class."""
+        """Return the JSON of an alert's newest row; None if it is too large, or was added before such rows were kept."""
         kept = self._present.get(identity)
         return kept[-1][1] if kept else self._deferred.get(identity)
 
@@ -72,15 +75,15 @@ class AlertRows:
         self._deferred |= {identity: text for identity in identities if (text := self.find(identity))}
 
     def release(self, identity: Identity) -> None:
-        """Undo `defer` for one alert."""
+        """Stop keeping the deferred row of one alert."""
         self._deferred.pop(identity, None)
 
     def release_all(self) -> None:
-        """Undo `defer`."""
+        """Stop keeping all deferred rows."""
         self._deferred = {}
 
     def hand_over(self, identity: Identity, heir: "AlertRows") -> None:
-        """Add the rows of an alert to those of another partition."""
+        """Add the rows of an alert to ``heir``, the partition that gets this alert in a resize."""
         if identity in self._present:
             heir._present[identity] = self._present[identity]
         if identity in self._deferred:

@@ -1,6 +1,9 @@
 """The alerts of a view in one partition: compares its rows with the alerts that are active.
 
-That happens at the end of each epoch, so all workers publish the same alerts with the same versions. It begins after an
+An identity is the key and the time of an alert. Its alert fires when the view gets a row with that identity, and resolves when
+the last such row is gone. A predecessor is the version of the view before a rebuild.
+
+The comparison happens at the end of each epoch, so all workers publish the same alerts and versions. It begins after an
 `AlertMark`, because a rebuilt view first has to get the alerts of its predecessor. Any number of epochs can end before a
 slow worker reads that mark. Their rows are deferred: they fire afterwards, and resolve at once if they are gone by then.
 """
@@ -43,7 +46,7 @@ class IdentityRows(NamedTuple):
 
 
 class Alert(NamedTuple):
-    """The fields of an alert that are its own. Times are epoch ms."""
+    """The fields that differ between the alerts of a view. Times are epoch ms."""
 
     key: str
     window_start: int
@@ -96,7 +99,7 @@ class ViewAlerts:
         self._observed_before = offset + 1
 
     def hand_over(self, heirs: Sequence["ViewAlerts"], choose_heirs: Callable[[Sequence[str]], I64]) -> None:
-        """Add the rows and alerts of each key to the alerts of another partition."""
+        """Divide the rows and alerts among ``heirs``, the partitions after a resize. ``choose_heirs`` gives each key's index."""
         identities = [
             identity for entries in (self._rows, self._active, self._deferred) for identity, _ in entries.items()
         ]
@@ -151,7 +154,7 @@ class ViewAlerts:
             self.pending.setdefault(identity, self._observed_before)
 
     def apply_mark(self, mark: AlertMark) -> None:
-        """Inherit the alerts of a mark, and begin if it says so."""
+        """Take over the predecessor's active alerts that a mark carries, and begin to compare if the mark says so."""
         # A repeated `fluvial apply` may hand over alerts that are resolved by now.
         for fields in () if self.has_begun else mark.inherited:
             self._inherit(Alert(*fields))
@@ -161,7 +164,10 @@ class ViewAlerts:
             self.defer_rows()
 
     def update(self, through: int, offset: int, time_ms: int) -> dict[str, Column] | None:
-        """Fire and resolve what has been pending since an offset or longer, at a record. Return the records, if any."""
+        """Fire and resolve the alerts that have been pending since the offset ``through`` or longer. Return any records.
+
+        ``offset`` and ``time_ms`` are those of the record at which this happens.
+        """
         if offset == self._updated_at:  # the resolution of a deferred row needs a higher version than its firing
             return None
         self._updated_at = offset

@@ -1,4 +1,9 @@
-"""Tells the rows that a rebuild has left as they were from those that it computes."""
+"""Tells the frozen rows of a view, which a rebuild has left as they were, from the rows that it computes.
+
+Frozen rows are the results of expired events, so computing them again would give incomplete values. A cutoff (`FrozenRows`) is a
+column and a time: rows before it are frozen. A view publishes no changes of its frozen rows. A reader (a view that scans another
+view) begins with the stored frozen rows of the scanned view, and ignores the changes that are computed for them.
+"""
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
@@ -26,7 +31,7 @@ def find_frozen(rows: pa.Table, frozen: FrozenRows) -> Mask:
 
 
 def find_any_frozen(rows: pa.Table, cutoffs: Iterable[FrozenRows]) -> Mask:
-    """Return which rows are before one of some times."""
+    """Return which rows are before any of the cutoffs."""
     is_frozen = np.zeros(len(rows), np.bool_)
     for cutoff in cutoffs:
         is_frozen |= find_frozen(rows, cutoff)
@@ -47,7 +52,7 @@ def _drop_before(view: PlannedView, last_changes: pa.Table, cutoffs: Iterable[Fr
 
 @dataclass(frozen=True, slots=True)
 class FrozenScan:
-    """What a reader takes from the table of a scanned view, in one partition.
+    """The frozen rows that a new reader takes from the stored rows of a scanned view, in one partition.
 
     Attributes:
         cutoffs: it takes the rows that are before one of these.
@@ -65,14 +70,14 @@ class FrozenScan:
 
 
 class ScanCutoffs:
-    """The rows of scanned views that a reader has got from their tables. What its own runners make of these may lack events."""
+    """The cutoffs before which a reader has got a scanned view's stored rows. Computed rows before them may lack events."""
 
     def __init__(self) -> None:
         # By the name of a view, and by its column.
         self._times: dict[str, dict[str, int]] = {}
 
     def add(self, view_name: str, cutoffs: Iterable[FrozenRows]) -> None:
-        """Ignore the changes of some more rows."""
+        """Ignore the changes of a scanned view's rows before these cutoffs from now on."""
         for column, before_ms in map(astuple, cutoffs):
             times = self._times.setdefault(view_name, {})
             times[column] = max(times.get(column, before_ms), before_ms)
@@ -86,7 +91,7 @@ class ScanCutoffs:
         return [FrozenRows(*item) for item in self._times[view_name].items()]
 
     def drop_frozen(self, scan: ViewScan, last_changes: pa.Table) -> pa.Table:
-        """Return the changes of a scanned view that count."""
+        """Return the changes of a scanned view without those of its frozen rows."""
         if scan.view_name not in self._times:
             return last_changes
         return _drop_before(scan.view, last_changes, self._list(scan.view_name))

@@ -1,12 +1,16 @@
 """Runs the table and all views of one partition in one loop.
 
+Each view has a runner for its own plan, and one for each view that it reads (scans). A vertex identifies such a plan, and views
+share one runner of a vertex if they can. The payer of a runner is the view to which its costs are charged. In the shuffle topic,
+a piece is the part of a record that is meant for one runner, and the routes are a batch's pieces by recipient.
+
 A view that is not at the offset of the others has a *copy* of the table and of each view that it reads. A copy reads the same log
 as its original, and so has the same state at the same offset. There, the view joins the others, and its copies are dropped.
 Its output is the same either way, so workers need not agree on that moment.
 
-A shuffled record names its recipients. A runner that has replaced another sends for both from then on, and so do all its later
+A shuffled record names its recipients (views). A runner that has replaced another sends for both, and so do all its later
 copies. So receivers cannot tell that a view has left its sender for a while, and go on sharing their own work.
-This needs all copies to read the same events: see `Operator.sends_for`.
+This needs all copies to read the same events, so an operator reports the other views for which it sends (`Operator.sends_for`).
 """
 
 import time

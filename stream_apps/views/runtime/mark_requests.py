@@ -1,4 +1,8 @@
-"""Decides when a view asks for a refresh in its own partition.
+"""Decides when a view asks for a refresh in its own partition, by writing a mark there.
+
+A view needs a mark if one of its runners (its own plan, and those of the views that it reads) has work that needs no new epoch,
+has pending alerts, or has to learn the worker's memory limit. A view without barriers also ends its local epochs that way. A
+runner is dirty while it has unpublished changes, and rests between refreshes for a time that depends on their cost.
 
 Only the marks in the log have an effect on the view. So this decision may use clocks, and none of it is in a checkpoint.
 """
@@ -96,7 +100,7 @@ class MarkRequests:
         self._add_marks(output, (one for one in unmarked if self._is_rested(one) or one.dataflow.is_behind))
 
     def add_at_flush(self, request: Flush, runners: Sequence[ViewRunner], output: StageOutput) -> None:
-        """Add the marks that are due."""
+        """Add the marks that are due to ``output``. At a timer, runners that are still resting get none."""
         if request.reason is FlushReason.TIMER:
             self._timer = request
             self._add_marks(output, filter(self._is_rested, self._list_unmarked(runners)))

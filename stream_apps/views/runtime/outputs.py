@@ -1,4 +1,9 @@
-"""Turns the outcome of a refresh into what a worker publishes: rows, shuffled changes, dead letters and counts."""
+"""Turns the outcome of a refresh into what a worker publishes: rows, shuffled changes, dead letters and counts.
+
+A view has a runner for each of its parts: its own plan, and those of the views that it reads. Only its own rows are published.
+During an edit, a `Switchover` decides whether the replaced version or the new one may publish. Rows that the nodes have left out
+because of an error become dead letters.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -38,7 +43,7 @@ _ALERT_STATES = (FIRING, "resolved", SUPPRESSED)
 
 @dataclass(frozen=True, slots=True)
 class _ReplacedChanges(ResultChanges):
-    """The changes of a view that is being replaced, which keep the schema of that version; see `add_replaced_encoders`."""
+    """The changes of a view that is being replaced. They are encoded with that version's schema, found by ``step_name``."""
 
     changes: ViewChanges
     step_name: str
@@ -50,7 +55,7 @@ class _ReplacedChanges(ResultChanges):
 
 
 def name_published_rows(view: PlannedView, last_changes: pa.Table) -> pa.Table:
-    """Return changes of the last node as the rows of `ViewChanges`."""
+    """Return the changes of a view's last node with the published names of their columns."""
     rows = name_results(view, last_changes)
     if LOGICAL_PARTITION in last_changes.schema.names:
         return rows.append_column(PARTITION, last_changes[LOGICAL_PARTITION])
@@ -73,7 +78,7 @@ class ViewOutputs:
         self._version_base = context.deployment.version_base(step.view.name)
 
     def add_results(self, output: StageOutput, part: PlannedView, outcome: RunnerOutput) -> None:
-        """Add what one of its runners has made of a batch, apart from messages."""
+        """Add the rows, dead letters and alerts that the runner of ``part`` has made of a batch."""
         for refresh in outcome.refreshes.values():
             if part.name == self._view.name:
                 if refresh.changes is not None:

@@ -1,4 +1,7 @@
-"""The progress of a view in one partition. Its operator replaces it after each batch, so other threads can read it safely."""
+"""The progress of a view in one partition. Its operator replaces it after each batch, so other threads can read it safely.
+
+The worker's timers read it to decide when to write marks and barriers, and to report how far each view has published.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -33,7 +36,7 @@ class ViewProgress:
         newest_change_ms: the broker time through which an epoch would include all its changes.
         awaited_ms: the time of a change for which its last epoch was too early, or 0.
         newest_scanned_epoch: the newest epoch of the views that it reads. Its own next epoch must be later.
-        scanned_entries: how many messages of these views wait for that epoch.
+        scanned_entries: how many messages of the views that it reads wait for its own next epoch.
         last_barrier: the last barrier that this partition of a table has read in this process.
         newest_epoch: the latest epoch of which it knows.
         finished_epoch: the last epoch that it has finished or given up.
@@ -65,7 +68,7 @@ class ViewProgress:
     refreshes: int
 
     def has_finished_within(self, times: range) -> bool:
-        """Return whether its newest epoch has one of some times, and was neither given up nor left unfinished."""
+        """Return whether its newest epoch has a time in ``times``, and was neither given up nor left unfinished."""
         is_finished = self.finished_epoch >= self.newest_epoch and self.finished_epoch > self.left_out_epoch
         return is_finished and time_of(self.finished_epoch) in times
 

@@ -1,4 +1,9 @@
-"""Where in the log views are refreshed: at their marks, at erasures and deletions, and after so many bytes of records."""
+"""Where in the log views are refreshed: at their marks, at erasures and deletions, and after so many bytes of records.
+
+`cut_batch` cuts a fetched batch into slices at these records. A `Flow` is that batch, as raw ``records`` and as a decoded
+``batch``; a row is an index into either. In the shuffle topic, a piece is the part of a record that is meant for one view. In a
+task topic, a pack is a record that holds many records of a table.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -43,7 +48,11 @@ class RefreshSchedule:
     unrefreshed_bytes: int = 0
 
     def advance(self, sizes: I64, stops: Mapping[int, RefreshCause]) -> Iterator[tuple[int, RefreshCause]]:
-        """Yield the rows of a batch at which it refreshes. ``sizes[i]`` has the bytes before row i, and the last one all."""
+        """Move past a batch, and yield the rows at which the view refreshes, each with its cause.
+
+        ``sizes[i]`` is the number of bytes before row i, and the last item is the total. ``stops`` has the rows of marks that
+        cause a refresh anyway.
+        """
         rows = len(sizes) - 1
         begin = 0
         for stop in (*sorted(stops), rows):
@@ -64,13 +73,15 @@ class RefreshSchedule:
 class BatchSlice:
     """Consecutive records of a batch, at the last of which some views may refresh.
 
+    ``ticks`` counts its records that are no events, such as marks, and ``filtered`` those that were filtered out.
+
     Attributes:
         event_rows: the rows of its events in `Flow.batch`.
-        checksum: see `sum_offsets`, of its events.
+        checksum: a checksum of the offsets of its events.
         newest_ms: the latest broker time of its events, or 0.
         first_record: the row of its first record in `Flow.records`, and ``last_record`` that of the last.
         erasure: the last record, if it is a mark that removes rows.
-        horizon_ms: that of the last record, if it is an expiry mark.
+        horizon_ms: the horizon that the last record sets, if it is an expiry mark.
     """
 
     event_rows: I64
@@ -86,18 +97,18 @@ class BatchSlice:
 
 
 def sum_offsets(offsets: I64) -> int:
-    """Return a checksum. That of several batches is the sum of theirs, so it does not depend on how the log was fetched."""
+    """Return a checksum of offsets. Checksums of batches add up, so the total does not depend on how the log was fetched."""
     return int(mix(offsets, 0).sum())
 
 
 def sum_pieces(flow: Flow, pieces: Sequence[Piece]) -> int:
-    """Like `sum_offsets`. Two runners may get different pieces of the same record, and must not count as equal then."""
+    """Return a checksum of pieces' offsets and numbers. Runners with different pieces of one record must not count as equal."""
     offsets = flow.records.offset
     return sum_offsets(np.array([offsets.item(piece.row) | piece.number << OFFSET_BITS for piece in pieces], np.int64))
 
 
 def list_refreshes(flow: Flow, schedule: RefreshSchedule, pieces: Sequence[Piece] | None) -> dict[int, RefreshCause]:
-    """Like `cut_batch` for one view, but return only its refreshes, by their rows in `Flow.records`."""
+    """Move one view's schedule past a batch, and return the causes of its refreshes, by their rows in `Flow.records`."""
     if pieces is not None and len(flow.batch) == len(flow.records) and (flow.batch.kind == EVENT).all():
         size = sum(piece.size_bytes for piece in pieces) + RECORD_OVERHEAD_BYTES * len(pieces)
         if schedule.unrefreshed_bytes + size < REFRESH_BYTES:  # as in most batches of the shuffle topic

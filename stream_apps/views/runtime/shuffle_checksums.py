@@ -3,6 +3,8 @@
 After a crash, a pause or an interruption, a sender continues from an earlier state, and receivers drop the records that it
 repeats. If these differ from the first ones, its later removals no longer match what the receivers have. So both sides keep a
 checksum of the rows that have passed an exchange, and each barrier compares them. Views without functions have none.
+
+An exchange is a node that repartitions rows through the shuffle topic, from sending to receiving partitions.
 """
 
 from collections.abc import Mapping, Sequence
@@ -44,7 +46,7 @@ class ShuffleChecksums:
         self._received: dict[tuple[int, int], int] = {}
 
     def add_sent(self, number: int, changes: pa.Table, partitions: int) -> None:
-        """Count the changes for the exchange with a number."""
+        """Add the changes that are sent through the exchange with this number to the checksums of their receiving partitions."""
         exchange = self._view.exchanges[number]
         sums = np.zeros(partitions, np.int64)
         np.add.at(sums, choose_partitions(exchange, changes, partitions), _weigh(changes, exchange.columns))
@@ -52,7 +54,7 @@ class ShuffleChecksums:
             self._sent[number, partition] = (self.find_sent(number, partition) + checksum) % _MODULUS
 
     def find_sent(self, exchange: int, partition: int) -> int:
-        """Return what a barrier must tell a partition."""
+        """Return the checksum of all that was sent to a partition, which the next barrier carries."""
         return self._sent.get((exchange, partition), 0)
 
     def check(self, sender: Sender, message: Message) -> None:

@@ -8,7 +8,7 @@
 publishes the differences. Their version is above all of the replaced view, and below all that follow the mark.
 
 The replaced version must end at an offset, and not at a revision. A row that is equal in both is not written again, so nothing
-would protect it from a worker that has lost its partition, and has read further than its successor.
+would protect it from a worker that has lost its partition, and has read further than the next owner.
 """
 
 from collections.abc import Iterator
@@ -80,7 +80,7 @@ class Switchover:
             self._marked_generation = generation
 
     def summarize(self) -> dict[str, int]:
-        """Return what `fluvial apply` waits for."""
+        """Return the value in the checkpoint by which `fluvial apply` sees that this partition has read the mark."""
         return {SWITCHED_TO: self._marked_generation} if self.is_done else {}
 
     def state(self) -> State:
@@ -102,7 +102,7 @@ class Switchover:
 
 
 def read_held_rows(view: PlannedView, workspace: Workspace, arrays: Arrays) -> Iterator[pa.Table]:
-    """Yield the rows that the last node of a view had at the mark, from its checkpoint in one partition."""
+    """Yield the rows that the new version of a view had at the mark, from its checkpoint in one partition."""
     buffer = _restore_buffer(view, workspace, arrays)
     while buffer:
         if (rows := buffer.release(None)) is not None:

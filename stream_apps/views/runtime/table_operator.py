@@ -1,4 +1,9 @@
-"""The operator of a table: stores the rows of one partition, and hands their changes to the views that are at its offset."""
+"""The operator of a table: stores the rows of one partition, and hands their changes to the views that are at its offset.
+
+A batch arrives cut into slices, and each slice yields an update: the changes that it has caused. A doubt is a reason why a row of
+an external table may differ from its source; each kind is logged once. The table's list is the JSON file that describes it in the
+storage. It also has the frozen states of views (their states after only the expired events), which nothing could compute again.
+"""
 
 import json
 import logging
@@ -56,7 +61,7 @@ class TableOperator(Operator):
         self.table = open_table(step.table, workspace, context.partition)
         self._logged_doubts: set[str] = set()
         self.read_events: ReadEvents = read_as_declared
-        #: The writes whose records it leaves out. Workers have none: they begin after all of these, with seeds.
+        #: The undone SQL writes, whose records it leaves out. Workers have none: they begin after these, with seeds.
         self.undone_statements: Collection[str] = ()
         self.observe: ObserveUpdate | None = None
         #: The frozen states of its list, after a loss of the checkpoints. It passes them on until it has views again.
@@ -120,7 +125,7 @@ class TableOperator(Operator):
         self.rescued_states = part_of(FROZEN, arrays)
 
     def _require_routing(self, stored: dict[str, str]) -> None:
-        """Routers with different keys would lose and double records."""
+        """Refuse a state that was stored with another record key. Routers with different keys would lose and double records."""
         table = self.table.declared
         renamed = {table.new_names.get(name, name): sql_type for name, sql_type in stored.items()}
         if describe_routing(table) not in (stored, renamed):

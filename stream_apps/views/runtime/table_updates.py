@@ -1,4 +1,10 @@
-"""Applies a fetched batch to a stored table, slice by slice."""
+"""Applies a fetched batch to a stored table, slice by slice.
+
+A slice is a run of records that ends where a view refreshes, or at a mark that erases, deletes or expires rows. Each yields a
+`TableUpdate` for the views. A `Flow` is the fetched batch, raw and decoded. In a task topic, a pack is a record that holds many
+records of the table, each identified by a slot: the pack's offset and an index. A fork of a table is a copy that shares its
+files. The horizon is the time before which events have expired.
+"""
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -64,13 +70,13 @@ class TableUpdate:
     """What a slice of a batch has done to a table.
 
     Attributes:
-        changes: those that its events cause, with `RECORD_OFFSET` and `RECORD_TIME`; None if it has no events.
-        erased: the removals at its end; None unless that erases by one of the table's columns, or deletes any of its events.
-        table: a fork after both, because the table has processed the whole batch before a view begins.
-        before_expiry: a fork without the expiry, if it ends with a mark that moves the horizon.
+        changes: the changes that the slice's events cause, with `RECORD_OFFSET` and `RECORD_TIME`; None if it has no events.
+        erased: the rows that the mark at its end removes; None unless that erases by a column of the table, or deletes events.
+        table: a fork of the table after the slice, because the table has processed the whole batch before a view begins.
+        before_expiry: a fork from before the expiry, if the slice ends with a mark that moves the horizon.
         refusals: its events behind the horizon, and its conflicts.
         store_changes: returns one segment with the changes for all views; None if each view should store its own columns.
-        slots: if it has packs, those of their new records. All rows of events are then those of `Unpacked.batch`.
+        slots: if it has packs, the slots of their new records. All rows of events are then those of `Unpacked.batch`.
         replaced: the removals of the events that some of the ``changes`` replace, if there are any.
     """
 
@@ -211,7 +217,7 @@ def _remove_rows(table: StoredTable, flow: Flow, batch_slice: BatchSlice) -> pa.
 
 
 def _rename_erased_column(table: StoredTable, batch_slice: BatchSlice) -> BatchSlice:
-    """A mark has the name that its column had when it was written."""
+    """Give the slice's erasure the present name of its column. A mark has the name from the time when it was written."""
     if not isinstance(batch_slice.erasure, ErasureMark) or batch_slice.erasure.column not in table.declared.new_names:
         return batch_slice
     return replace(batch_slice, erasure=batch_slice.erasure.rename_column(table.declared.new_names))

@@ -1,4 +1,10 @@
-"""One view as an operator of a stage: its output, its counts and its checkpoint. The `ViewGraph` does the computing."""
+"""One view as an operator of a stage: its output, its counts and its checkpoint. The `ViewGraph` does the computing.
+
+The view has a runner for each of its parts: the views that it reads (scans), and its own plan. Views at the same offset share the
+table and equal runners. A view that is behind has copies of them, and joins the others when it has caught up. Shuffled records
+name their recipients: views with their generations. A predecessor is the view's operator before the worker reloaded its
+declarations. Frozen rows and states are the results of expired events.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -120,7 +126,7 @@ class ViewOperator(Operator):
         self._update_progress()
 
     def _take_runners(self, predecessor: "ViewOperator") -> dict[str, ViewRunner]:
-        """Return its runners that need not be opened and restored again, by name.
+        """Return the predecessor's runners that need not be opened and restored again, by name.
 
         As after any restore, no two views have the same runner until the graph joins them.
         """
@@ -168,13 +174,13 @@ class ViewOperator(Operator):
         self._update_progress()
 
     def continue_after(self, settled: Sequence["ViewOperator"]) -> None:
-        """Continue the epochs that the view has finished in all partitions of a replaced log; see `restart_stage`."""
+        """Continue the epochs that the view has finished before a resize. ``settled`` are its operators in all old partitions."""
         for number, runner in enumerate(self.runners):
             runner.continue_after([view.runners[number] for view in settled])
         self._update_progress()
 
     def read_published(self) -> Iterator[ViewChanges]:
-        """Yield its rows in this partition, as additions at offset 0; see `ViewRunner.read_published`."""
+        """Yield the rows that the view has published in this partition, as additions at offset 0."""
         running = {runner.view.name: runner for runner in self.runners}
         for rows in self.runners[-1].read_published(running, self.table):
             output = StageOutput()
@@ -184,7 +190,7 @@ class ViewOperator(Operator):
     # --- its place in the graph
 
     def has_rows_of(self, source: TableOperator) -> bool:
-        """Return whether its copy equals a table at the same offset, in the columns that it reads."""
+        """Return whether its copy of the table equals the ``source`` table at the same offset, in the columns that it reads."""
         assert self.table is not None
         if self._differs_from == source.generation:
             return False
@@ -238,7 +244,7 @@ class ViewOperator(Operator):
     # --- batches
 
     def route_records(self, flow: Flow) -> Routes:
-        """Return whom the records of a batch of its shuffle topic are for."""
+        """Return the pieces of a batch of the shuffle topic, by recipient and part."""
         return route_bundles(flow) if self.view.sends_bundles else route_records(flow)
 
     def choose_table(self, flow: Flow) -> StoredTable | None:
@@ -251,7 +257,7 @@ class ViewOperator(Operator):
         return list(apply_slices(self.table, flow, slices))
 
     def process(self, flow: Flow) -> None:
-        """Publish what the graph has computed for it, or raise the error of that."""
+        """Publish what the graph has computed for this view, or raise the error that the graph has met."""
         if isinstance(flow.computed, Exception):
             with self._locating_errors():
                 raise flow.computed
@@ -279,7 +285,7 @@ class ViewOperator(Operator):
         self._update_progress()
 
     def flush(self, request: Flush, output: StageOutput) -> None:
-        """Ask for a refresh. The rows follow when the mark is read, so a bounded run must flush until nothing comes of it."""
+        """Write the marks that ask for a refresh. Rows follow when a mark is read, so a bounded run flushes until none is due."""
         self._marks.add_at_flush(request, self.runners, output)
 
     @contextmanager

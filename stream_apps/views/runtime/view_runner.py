@@ -6,10 +6,13 @@
 Changes of the view's input wait in the `EpochInput`. A *refresh* runs the nodes of the `Dataflow` on them, and publishes what is
 consistent afterwards. A runner is *dirty* while it has changes whose effect is not published yet.
 
-Refreshes happen at offsets that the log decides. If a clock decided, a worker could publish a row that its successor never
+Refreshes happen at offsets that the log decides. If a clock decided, a worker could publish a row that the next owner never
 computes, and so never deletes. Instead, a worker with a dirty runner writes a *mark* into its partition, and whoever reads that
 mark refreshes there. In a backlog, the size of the records since the last refresh decides. So all workers publish the same
 changes with the same versions. docs/design.md follows one record along this way.
+
+An exchange is a node that repartitions rows. A scanned view is one that this view reads. A purge removes the traces of an erasure
+from the nodes' stores. Frozen rows and states are the results of expired events, and a horizon is the time of that expiry.
 """
 
 import hashlib
@@ -461,7 +464,10 @@ class ViewRunner:
     def process_shuffled(
         self, flow: Flow, pieces: Sequence[Piece], scanned: Mapping[str, RunnerOutput]
     ) -> RunnerOutput:
-        """Like `process_updates`, for a batch of a shuffle topic. ``pieces`` are the parts for this runner."""
+        """Process a batch of a shuffle topic. ``pieces`` are the parts of its records that are meant for this runner.
+
+        ``scanned`` has what the views that it reads have made of the same batch, by their names.
+        """
         causes = list_refreshes(flow, self.schedule, None if self.counts_all_records else pieces)
         messages = self._receiver.receive(pieces)
         outcome = RunnerOutput(shuffled_rows=[piece.row for piece in pieces], new_rows=list(messages))

@@ -1,6 +1,9 @@
-"""The rows of a view at one moment, for scans: its saved files, and the *tail* of its result topic, which is in memory.
+"""The rows of a view at one moment, for queries that scan it: its saved files, and the *tail* of its result topic.
 
-Unlike a `Merge`, this copies no entries. A scan reads only its columns, and leaves out what is replaced, deleted or expired.
+The tail has the records after those that the files cover, and is kept in memory. Both consist of entries: versions of a row, or
+tombstones that delete it. The files are listed in runs, newest first, each of which has a row at most once. Entries are compared
+by their ranks (key digest and version), and an overlay holds the newer ones in memory. Nothing is merged or copied: a scan reads
+only its columns, and leaves out what is replaced, deleted or expired.
 """
 
 import threading
@@ -21,12 +24,12 @@ from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.stream_apps.views.saved.precedence import RANK_COLUMNS, Overlay, Ranks
 from fluvial.stream_apps.views.saved.turns import take_turn
 
-# A text that is not in the dictionary takes more, for its length alone.
+# A column with fewer bytes per value is mostly dictionary-encoded, because the length of a plain text alone takes so many.
 _REPETITIVE_BYTES = 4
 
 
 class SavedFiles:
-    """The files of one list. Blocking and thread-safe; methods raise `StorageError`."""
+    """The files of one version of a view's saved rows. Blocking and thread-safe; methods raise `StorageError`."""
 
     def __init__(self, view: SavedView) -> None:
         self.saved = view.rows
@@ -108,7 +111,7 @@ class CurrentRows:
         return Overlay(Ranks.of(self.tail))
 
     def scan(self, columns: Sequence[str], check: Callable[[], None]) -> Iterator[tuple[pa.Table, float]]:
-        """Yield some cells of all rows, a file at a time, and the share of the entries that they stand for. Blocking.
+        """Yield some columns of all rows, a file at a time, each with its share of all entries. Blocking.
 
         ``check`` is called between other steps, and can end the scan with an exception.
 

@@ -1,4 +1,7 @@
-"""An entry is one version of a row of a view: the cells of its table, and the columns below.
+"""Defines the entries of which a view's saved rows consist, and builds them from result records or from rows of Cassandra.
+
+An entry is one version of a row: its cells (the columns as Cassandra stores them, described by the view's layout), its version,
+and the columns below.
 
 A deletion is a tombstone: all its cells are null, so that nothing of an erased row is stored again.
 """
@@ -26,7 +29,7 @@ from fluvial.stream_apps.views.messages.result_records import TopicColumns, View
 KEY_DIGEST = "fluvial_key_digest"
 # When the row was deleted, in epoch ms; null unless the entry is a tombstone.
 DELETED_MS = "fluvial_deleted_ms"
-# Its record in the result topic. A row that was read from Cassandra has partition 0 and offset -1.
+# The position of the entry's record in the result topic. A row that was read from Cassandra has partition 0 and offset -1.
 RESULT_PARTITION = "fluvial_result_partition"
 RESULT_OFFSET = "fluvial_result_offset"
 _EXACT = Context(prec=MAX_PREC)
@@ -64,12 +67,12 @@ def convert_records(layout: ViewLayout, records: TopicColumns) -> pa.Table:
 
 
 def convert_scanned_rows(layout: ViewLayout, cells: pa.Table) -> pa.Table:
-    """Return the entries of what `scan_versions` has read, with all columns."""
+    """Return the entries of rows that were read from Cassandra, with all columns and their versions."""
     return _build_entries(layout, cells, cells[VERSION].to_numpy(), 0, np.full(len(cells), -1))
 
 
 def delete_entries(layout: ViewLayout, entries: pa.Table, is_deleted: Mask, times_ms: I64 | int) -> pa.Table:
-    """Return entries of which some have become tombstones."""
+    """Return the entries with those in ``is_deleted`` turned into tombstones, deleted at ``times_ms``."""
     if not is_deleted.any():
         return entries
     remaining_rows = pa.array(np.arange(len(entries)), mask=is_deleted)
@@ -107,7 +110,7 @@ def digest_cells(layout: ViewLayout, cells: pa.Table, names: tuple[str, ...]) ->
 
 
 def _normalize_decimal(text: str | None) -> str | None:
-    """DuckDB prints no zero before the point, unlike the driver."""
+    """Return one spelling of a decimal. DuckDB prints no zero before the point, unlike Cassandra's driver."""
     return text and f"{Decimal(text).normalize(_EXACT):f}"
 
 

@@ -1,4 +1,8 @@
-"""The files with the saved rows of a view. Importing this loads neither DuckDB nor Arrow.
+"""Reads and writes the folder with a view's saved rows in the storage. Importing this loads neither DuckDB nor Arrow.
+
+Saved rows are the view's result topic up to some offsets, compacted into Parquet files. A list names these files, in runs that
+each have a row at most once. The rows of a view with expiring events are required for recovery. Those of other views are
+optional: they only speed up scans, and may be discarded.
 
     GROUP/ID/views/NAME/VERSION.json             a list; only the newest counts
     GROUP/ID/views/NAME/VERSION-DIGEST.parquet   rows that were written for the list of that version
@@ -30,7 +34,8 @@ from fluvial.stream_apps.checkpoints.view_lists import (
 )
 from fluvial.stream_apps.log.bounds import Log
 
-# Commands that replace all files take the next multiple of this. So they conflict with each other, but no worker overtakes them.
+# Commands that replace all files take the next multiple of this as their version. So they conflict with each other, but no worker
+# overtakes them.
 REWRITE_STEP = 10**9
 ATTEMPTS = 5
 # Rows that are past a view's own retention leave the files after this share of it, or after a day if that is more.
@@ -66,10 +71,10 @@ class SavedRows:
 
     Attributes:
         next_offsets: by partition, the first record that the files may lack.
-        saved_ms: when these were the newest records.
+        saved_ms: the time at which these offsets were the end of the topic.
         merged_ms: when all files were last written anew.
         origin: the folder of the deployment that has saved them.
-        runs: the newest first.
+        runs: the files, grouped into runs, with the newest run first.
     """
 
     layout: ViewLayout
@@ -87,7 +92,7 @@ class SavedRows:
         return [file for run in self.runs for file in run]
 
     def is_continued_by(self, log: Log) -> bool:
-        """Return whether a result topic is the one that they are from, and was not set back."""
+        """Return whether a result topic is the one from which these rows were saved, and was not set back."""
         if self.topic_id != log.topic_id or len(self.next_offsets) > len(log.end_offsets):
             return False
         return all(offset <= end for offset, end in zip(self.next_offsets, log.end_offsets, strict=False))
@@ -129,8 +134,8 @@ class ViewFolder:
     """The folder of one view, as of its newest list. Blocking; all methods may raise `StorageError`.
 
     Attributes:
-        version: that of the list; 0 if there is none.
-        saved: None without a list, if the list is damaged, or if the view was dropped.
+        version: the version of the newest list; 0 if there is none.
+        saved: the content of the list. None without a list, if the list is damaged, or if the view was dropped.
         damage: what is wrong with the list.
         is_optional: whether only scans need the rows. The next list says the same, unless the caller changes this.
     """
@@ -150,7 +155,7 @@ class ViewFolder:
         return (self.version // REWRITE_STEP + 1) * REWRITE_STEP
 
     def fetch(self, file: SavedFile) -> bytes:
-        """Return the verified content of a file. Raises `ListReplacedError` if it is gone for that reason."""
+        """Return the verified content of a file. Raises `ListReplacedError` if it is gone because a newer list exists."""
         try:
             return file.locate(self.storage, self.path).fetch()
         except LostFileError as error:
@@ -209,7 +214,7 @@ class ViewFolder:
             self.delete_unfinished()
 
     def discard(self) -> None:
-        """Like `drop`, for optional rows. It also stops a process that is saving the first ones just now."""
+        """Release all optional rows with an empty list. That also stops a process that is saving the first ones just now."""
         self.is_optional = True
         self.commit(self.rewrite_version, None)
         self.delete_unfinished()

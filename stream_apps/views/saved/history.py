@@ -1,4 +1,9 @@
-"""Reads all rows of a view without Cassandra: its saved rows, and the later records of its result topic."""
+"""Reads all rows of a view without Cassandra: its saved rows, and the later records of its result topic.
+
+Saved rows are Parquet files in the storage, which cover the result topic up to some offsets. Both are read as entries: versions
+of a row, or tombstones that delete it. A merge keeps the newest entry of each row. The layout describes the view's columns and
+keys. Frozen rows are the results of expired events.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
@@ -45,7 +50,7 @@ class RowHistory:
     Attributes:
         saved: where the history begins. It has no files if only the topic counts.
         is_same_log: whether ``log`` continues the saved rows. It does not after a loss or a restore of Kafka.
-        generation: that of the deployed rows.
+        generation: the generation of the deployed rows.
         gap: why changes may be missing; empty if none are.
     """
 
@@ -85,7 +90,7 @@ class RowHistory:
         return replace(self, saved=replace(self.saved, runs=runs, saved_ms=0), gap=min(problems.values()))
 
     def read_entries(self, add: AddEntries) -> None:
-        """Pass on all entries. The newest files come first, because workers replace these soonest."""
+        """Call ``add`` with all entries. The newest files come first, because workers replace these soonest."""
         self.read_topic(add)
         for entries in self.read_files(self.saved.files):
             add(entries)
@@ -97,7 +102,7 @@ class RowHistory:
             yield _decode_entries(self.saved.layout, self.folder.fetch(file))
 
     def read_topic(self, add: AddEntries) -> None:
-        """Pass on the entries in the `unsaved_ranges`."""
+        """Call ``add`` with the entries that only the result topic has."""
         if any(begin < end for begin, end in self.unsaved_ranges.values()):
             with open_registry(self.settings.registry) as registry:
                 asyncio.run(self._read_topic(registry, add))
@@ -138,7 +143,7 @@ class RowHistory:
 def open_saved_rows(
     settings: Settings, saved: SavedView, later: Iterable[pa.Table] = ()
 ) -> Iterator[Iterator[pa.Table]]:
-    """Like `RowHistory.open_rows`, for those of a snapshot and some ``later`` entries."""
+    """Provide the newest entry of each row that is not deleted, from the saved rows of a snapshot and some ``later`` entries."""
     with open_merge(settings) as merge:
         for file in saved.files:
             merge.add(_decode_entries(saved.rows.layout, file.fetch()))
@@ -160,7 +165,10 @@ def _decode_entries(layout: ViewLayout, content: bytes) -> pa.Table:
 def read_history(
     settings: Settings, storage: FileStorage | None, view: str, declared: ViewLayout | None = None
 ) -> RowHistory | None:
-    """Return the history of a view. If no row has its layout, that is the ``declared`` one, or there is no history. Blocking."""
+    """Return the history of a view. Blocking.
+
+    If no stored row tells the view's layout, the ``declared`` one is used. Without that either, the result is None.
+    """
     topic = _name_topic(settings, view)
     # In this order: the list is not ahead of the log, and the log has no generation that the deployment lacks.
     folder = ViewFolder(storage, view) if storage else None
@@ -190,7 +198,7 @@ def read_history(
 
 
 def read_declared_history(settings: Settings, storage: FileStorage | None, layout: ViewLayout) -> RowHistory:
-    """Like `read_history`, for a view that is declared with a layout. Its rows may have another one."""
+    """Return the history of a declared view, even if it has no rows. Stored rows may have another layout than ``layout``."""
     history = read_history(settings, storage, layout.name, layout)
     assert history is not None
     return history

@@ -1,4 +1,9 @@
-"""Finds the newest entry of each row by Cassandra's rule: the highest version wins, and among equal ones a tombstone."""
+"""Finds the newest entry of each row by Cassandra's rule: the highest version wins, and among equal ones a tombstone.
+
+An entry is one version of a row of a view, from its saved files or its result topic; a tombstone is an entry that deletes the
+row. Rows are identified by the digest of their primary key. A merge can also compare the entries with the rows that Cassandra
+has.
+"""
 
 import tempfile
 import threading
@@ -40,7 +45,7 @@ _UNKNOWN = "SELECT position FROM table_rows ANTI JOIN entries USING (digest)"
 
 
 class EntryMerge:
-    """A collection of entries on disk. It needs a bit of memory for each. Add all before you read any.
+    """A collection of entries on disk, with one bit of memory for each. Add all entries before you read any.
 
     DuckDB only gets digests and versions. The cells wait in a file without a name, so no crash leaves them behind.
     """
@@ -75,7 +80,7 @@ class EntryMerge:
         return self._select(_NEWEST)
 
     def read_rows(self) -> Iterator[pa.Table]:
-        """Yield the same without tombstones."""
+        """Yield the newest entry of each row, unless it is a tombstone."""
         return self._select(f"{_NEWEST} WHERE NOT is_tombstone")
 
     def read_deleted_rows(self) -> Iterator[pa.Table]:

@@ -1,4 +1,8 @@
-"""Finds which entries newer ones replace, without merging their cells. The rule is that of `merging`."""
+"""Finds which entries of a view are replaced by newer ones, so that a scan can skip them without merging files.
+
+An entry is one version of a row, or a tombstone that deletes it. Rows are identified by the 128-bit digest of their primary key.
+The highest version wins, and among equal versions a tombstone, as in Cassandra.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -47,7 +51,7 @@ class Ranks:
 
 
 class Overlay:
-    """Entries in memory, which compete with one another, and with others that pass by. It does not change.
+    """An immutable index of newer entries in memory. They are compared with each other, and with older ones file by file.
 
     Attributes:
         is_row: which of its entries are the newest of their row among these, and are no tombstones.
@@ -65,7 +69,7 @@ class Overlay:
         self._filter[(self._newest.high >> self._shift).view(np.int64)] = True
 
     def compare(self, others: Ranks) -> tuple[I64, I64]:
-        """Return the positions of the other entries that lose, and of its own ones that do. In a tie, its own one wins."""
+        """Return the positions of the replaced entries in ``others``, and in the overlay. In a tie, the overlay's entry wins."""
         newest = self._newest
         rows = np.flatnonzero(self._filter[(others.high >> self._shift).view(np.int64)])
         rows = rows[np.argsort(others.high[rows])]  # an ordered search stays in the cache

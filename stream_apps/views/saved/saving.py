@@ -1,4 +1,8 @@
-"""Writes the saved rows of a view. All functions block, and raise `FluvialError`.
+"""Writes a view's saved rows: its result topic, compacted into Parquet files. Functions block, and raise `FluvialError`.
+
+The files hold entries: versions of a row, or tombstones that delete it. A list names the files, in runs that each have a row at
+most once. A history (`RowHistory`) is the saved rows together with the later records of the topic. It has a gap if records
+between the two are lost. Optional rows only speed up scans; required ones are needed for recovery.
 
 New records become a run. It is merged with the runs before it until each is more than twice as large as the next, so a row is
 written a logarithmic number of times.
@@ -23,11 +27,11 @@ from fluvial.stream_apps.views.saved.folder import Run, SavedRows, ViewFolder, r
 from fluvial.stream_apps.views.saved.history import RowHistory, read_history
 from fluvial.stream_apps.views.saved.merging import open_merge
 
-# In memory.
+# The size of a file's entries in memory.
 FILE_BYTES = 16 << 20
 # A longer backlog takes several steps, each of which is kept.
 MAX_STEP_RECORDS = 2_000_000
-# A delayed worker may publish a row again after its deletion.
+# Tombstones are kept for so long, because a delayed worker may publish a row again after its deletion.
 TOMBSTONE_MS = DAY_MS
 # A dictionary only costs time and space for these columns.
 _ENCODINGS = {KEY_DIGEST: "PLAIN", ROW_ID: "PLAIN"} | dict.fromkeys((VERSION, RESULT_OFFSET), "DELTA_BINARY_PACKED")
@@ -58,7 +62,10 @@ def save_rows(settings: Settings, storage: FileStorage, view: str, stop: threadi
 def save_optional_rows(
     settings: Settings, storage: FileStorage, view: str, stop: threading.Event | None = None
 ) -> None:
-    """Like `save_rows`, for scans. Optional rows that cannot be continued are discarded, and new ones are optional."""
+    """Bring a view's saved rows up to date for scans. Optional rows that cannot be continued are discarded.
+
+    The first rows that this saves in a folder are marked as optional.
+    """
 
     def save() -> None:
         while (history := read_history(settings, storage, view)) is not None and history.is_settled:

@@ -1,4 +1,8 @@
-"""Which views have rows that their tables may not give again. Importing this loads neither DuckDB nor Arrow."""
+"""Selects the views whose rows must be saved in the storage, because expired events keep them from being computed again.
+
+A table's horizon is the time before which its events have expired. A manifest is the record that describes a checkpoint.
+Importing this module loads neither DuckDB nor Arrow.
+"""
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -39,5 +43,5 @@ def list_expiring_views(checkpoint: Mapping[str, Any]) -> list[str]:
 
 
 def read_manifests(settings: Settings) -> list[Manifest]:
-    """Return the newest one of each partition. Blocking."""
+    """Return the manifest of the newest complete checkpoint of each partition. Blocking."""
     return [newest.manifest for stored in read_all_checkpoints(settings) for newest in stored.complete()[:1]]

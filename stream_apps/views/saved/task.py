@@ -1,4 +1,9 @@
-"""Lets workers save the rows of their views in the background."""
+"""Lets workers save the rows of their views in the background.
+
+Saved rows are a view's result topic, compacted into Parquet files in the storage. They are required for views whose events
+expire, and saved at each interval. For other views they are optional and only speed up scans, so they are saved once many or old
+records have accumulated.
+"""
 
 import asyncio
 import logging
@@ -33,7 +38,7 @@ _CONSEQUENCE = "rows of a view are not saved in storage.url (docs/reference/rete
 
 
 class RowSaver(WorkerExtension):
-    """The owner of the first partition of a view's first table saves all its rows. A second one would only waste work."""
+    """Saves rows periodically, in the owner of partition 0 of a view's first table. A second worker would only waste work."""
 
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._context = worker.context
@@ -43,7 +48,7 @@ class RowSaver(WorkerExtension):
             self._context.tasks.repeat("saved-rows", SAVE_SECONDS, self._save_own_views, _CONSEQUENCE)
 
     async def save_all_views(self) -> None:
-        """Save their rows after a bounded run, which may be too short for the timer."""
+        """Save the rows of all views after a bounded run, which may be too short for the timer."""
         views = {view.name: view for plan in self._context.factory.plans.values() for view in plan.views}
         with Housekeeping(log, _CONSEQUENCE).attempt():
             await self._save(views.values(), math.inf)
@@ -57,7 +62,10 @@ class RowSaver(WorkerExtension):
         await self._save(views, math.inf if has_backlog else MANY_RECORDS)
 
     async def _save(self, views: Collection[PlannedView], many_records: float) -> None:
-        """``many_records`` is infinite in a backfill, which optional rows must not delay. The first scan saves them then."""
+        """Save the required rows of some views, and the optional rows that are due, as after ``many_records`` unsaved records.
+
+        That number is infinite in a backfill, which optional rows must not delay. The first scan saves them then.
+        """
         storage = self._storage
         if storage is None or not views:
             return
@@ -75,7 +83,7 @@ class RowSaver(WorkerExtension):
 
     def _select_views(self, views: Collection[PlannedView], storage: FileStorage) -> list[PlannedView]:
         saved_views = select_saved_views(views, storage)
-        if saved_views:  # a worker without new files has not compared the stamps since its start
+        if saved_views:  # a worker without new files has not checked its storage since its start
             open_checkpoints(self._settings).refuse_outdated_storage()
         return saved_views
 
@@ -88,7 +96,7 @@ class RowSaver(WorkerExtension):
     def _save_optional_rows(
         self, storage: FileStorage, views: Collection[PlannedView], many_records: float, stop: threading.Event
     ) -> None:
-        """A failure is none of the worker: scans read Cassandra meanwhile."""
+        """Save the optional rows that are due. A failure is only logged, because scans can read Cassandra meanwhile."""
         due_names: list[str] = []
         with _logging_failure("views"):
             due_names = list_due_views(self._settings, storage, views, many_records)
@@ -110,7 +118,7 @@ def _logging_failure(subject: str) -> Iterator[None]:
 def list_due_views(
     settings: Settings, storage: FileStorage, views: Collection[PlannedView], many_records: float
 ) -> list[str]:
-    """Return the views with so many unsaved records, with old ones, or with files that must go. Blocking.
+    """Return the views with at least ``many_records`` unsaved records, with old ones, or with files that must go. Blocking.
 
     Raises:
         FluvialError: Kafka or the storage does not answer.

@@ -1,4 +1,7 @@
-"""Estimates the brokers' time from below, because an epoch must not end later than its barrier is written."""
+"""Estimates a lower bound of the brokers' time, from which a worker chooses the time of the next epoch.
+
+An epoch has the records that the brokers had received by its time. So that time must have passed when its barrier is written.
+"""
 
 import math
 from collections.abc import Callable
@@ -10,7 +13,10 @@ MAX_ELAPSED_SECONDS = 1.0
 
 
 class BrokerClock:
-    """Follows the timestamps of live records. With it, an epoch includes those that wait in the worker, or in a router."""
+    """Follows the timestamps of live records, so that an epoch can include those that wait in the worker or in a router.
+
+    ``clock`` is monotonic, and ``wall_clock`` returns epoch seconds.
+    """
 
     def __init__(self, clock: Callable[[], float], wall_clock: Callable[[], float]) -> None:
         self._clock = clock

@@ -1,4 +1,9 @@
-"""What a worker does for its disk cache: compressing, early checkpoints, backpressure, and the files of earlier processes."""
+"""What a worker does for its disk cache: compressing, early checkpoints, backpressure, and the files of earlier processes.
+
+The cache holds the files (segments) of tables and views. A new file is unsent until a checkpoint uploads it, and cannot be
+evicted before. So many unsent files trigger a checkpoint, and even more make batches wait. The cache folders of stopped workers
+are deleted after a while, or at once after an erasure, because they may hold erased rows.
+"""
 
 import asyncio
 import gc
@@ -40,7 +45,8 @@ class CacheTasks:
         tasks = worker.context.tasks
         self._checkpoint = tasks.add_trigger("uploads", POLL_SECONDS, self._write_checkpoints, _NO_UPLOAD)
         self._compressing = tasks.add_trigger("packing", POLL_SECONDS, self._compress_ahead, _NO_COMPRESSING)
-        # `Tier.added_bytes` before the last early checkpoint. What that has not uploaded, no other would.
+        # The total bytes of unsent files that had been added before the last early checkpoint. Files that this checkpoint has not
+        # uploaded would not be uploaded by another one, so they trigger none.
         self._offered_bytes = 0
         self._is_upload_failing = False
         self._was_assigned = False

@@ -1,4 +1,8 @@
-"""Holds back the clock of a view while a copier is behind. Its devices would otherwise look silent."""
+"""Holds back the clock of a view that uses ``now()`` while a copier of its tables is behind.
+
+A copier is the service that copies an external topic (the source) into a topic of fluvial (the copy). If ``now()`` advanced while
+records wait in the source, a view that looks for silent devices would report devices that have sent events.
+"""
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
@@ -36,7 +40,7 @@ class CopierWatch:
         return GroupProgress(self._kafka, TIMEOUT_SECONDS)
 
     def poll(self, sources: Mapping[str, str]) -> None:
-        """Read the offsets for what `list_clock_sources` has returned. Blocking."""
+        """Read the copiers' offsets. ``sources`` has the source topic of each copied topic. Blocking."""
         for topic, source in sources.items():
             with isolated(topic):
                 self._poll_copy(topic, source)

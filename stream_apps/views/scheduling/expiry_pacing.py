@@ -1,4 +1,8 @@
-"""Decides when a worker writes expiry marks. Only the records have an effect, so this may use clocks and declarations."""
+"""Decides when a worker writes expiry marks, which move a table's horizon: the time before which its events have expired.
+
+Only the written records have an effect, so this decision may use clocks and declarations. Nothing expires during a table's first
+import, or while a view of the table is stopped. A table's history (`TableHistory`) has its horizon, and the times of its records.
+"""
 
 import logging
 from collections import defaultdict
@@ -21,7 +25,7 @@ MAX_IMPORT_MS = 7 * DAY_MS
 
 
 class ExpiryPacer:
-    """The marks of one worker. The first goes to all partitions, because those of other workers may never get an event."""
+    """Chooses one worker's expiry marks. A table's first goes to all partitions, because others' may never get an event."""
 
     def __init__(self) -> None:
         self._written_horizons: dict[tuple[str, int], int] = {}
@@ -70,7 +74,10 @@ class ExpiryPacer:
         return via_router(plan, marks) if marks else None
 
     def _must_wait(self, stage: PartitionStage, horizon_ms: int) -> bool:
-        """A view that misses a mark can only get the expired events from the log, which Kafka may delete."""
+        """Return whether expiry must wait for stopped views, and log why.
+
+        A view that misses a mark can only get the expired events from the log, which Kafka may delete.
+        """
         from fluvial.stream_apps.views.runtime.table_operator import TableOperator
         from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 

@@ -1,4 +1,6 @@
-"""Decides which views need no refresh yet, because their last one is recent enough for their ``lag``.
+"""Decides which views rest: they need no refresh yet, because their last one is recent enough for their ``lag``.
+
+The lag of a view is how long its changes may wait for a refresh.
 
 Time is divided into periods of a view's lag, counted from 1970, and the view gets one epoch in each period. So views with equal
 lags share their barriers, all workers agree without talking, and the first change after a quiet period is published at once.
@@ -20,7 +22,7 @@ from fluvial.stream_apps.views.runtime.progress import ViewProgress
 
 # The traffic of a view has stopped when its tables have had no change for so long.
 QUIET_SECONDS = 2.0
-# A budget saves up to so many epochs.
+# A budget accumulates at most this many unused epochs.
 SAVED_EPOCHS = 8
 # A view keeps each epoch of the views that it reads until its own next one, and each is a part of its checkpoints.
 MAX_SCANNED_ENTRIES = 500
@@ -87,10 +89,10 @@ class Lags:
         *,
         has_unread_records: bool,
     ) -> None:
-        """Update the attributes.
+        """Decide which views rest now, and update ``recent_times`` and ``resting_views``.
 
         Args:
-            progresses: those of all views in all partitions of the worker.
+            progresses: the progress of all views in all partitions of the worker.
             choose_lag_ms: returns the lag that applies to a view now, or 0.
             broker_ms: a time that the brokers' clocks have passed.
             has_unread_records: if so, the lack of new changes does not show that the traffic has stopped.
@@ -123,5 +125,5 @@ class Lags:
 
 
 def can_rest(own: Sequence[ViewProgress], recent_times: range) -> bool:
-    """Return whether a view has a recent epoch in each of some partitions. One with local epochs only needs it for changes."""
+    """Return whether a view has a recent epoch in each partition of ``own``. Without barriers, only dirty partitions need one."""
     return all(one.has_finished_within(recent_times) for one in own if one.has_barriers or one.is_dirty)

@@ -36,7 +36,7 @@ class OpenTransactions:
         self._warned_at: dict[str, float] = {}
 
     def update(self, first_offsets: Mapping[PartitionId, int], now: float) -> None:
-        """Take the first offsets of those that are open now, and log the ones that last."""
+        """Take the first offsets of the transactions that are open now, and warn of those that have been open for long."""
         transactions = {}
         for place, first_offset in first_offsets.items():
             known = self._transactions.get(place)

@@ -2,6 +2,10 @@
 
 A view gets its next barrier when the worker's partitions have finished the last. So under load, epochs grow instead of queueing.
 Only the records in the log have an effect on the view. So this decision may use clocks, and none of it is in a checkpoint.
+
+An epoch's number consists of a time and an era; a new era lets the time go back after a wrong clock. A view's clock (``now()``)
+is the time of its epoch. A view's parts are its own plan and those of the views that it reads. A view is a bystander while it
+only has work because another reader of these has begun an epoch. ``own`` is a view's progress in this worker's partitions.
 """
 
 import logging
@@ -51,7 +55,7 @@ class _Pace:
     Attributes:
         started_at: when the worker has first seen that epoch.
         finished_at: when its own partitions have finished it; None until then.
-        retry_seconds: after how long without progress the epoch counts as lost, and gets a successor.
+        retry_seconds: after how long without progress the epoch counts as lost, and the next one begins.
         refreshes: the sum of `ViewProgress.refreshes` at the last look.
         advanced_at: when that has last grown, or a partition has last had a backlog.
         involved_at: when the view was last seen to be anything but a bystander.
@@ -140,7 +144,7 @@ class EpochPacer:
     def list_advance_barriers(
         self, progresses: Iterable[ViewProgress], now: float, earliest_ms: int, wall_ms: float
     ) -> list[EncodedRecords]:
-        """Like `list_barriers`, for some views whether or not they are due; see `open_transactions`."""
+        """Return barriers for some views even if they are not due, because an open transaction would hide later barriers."""
         by_view = defaultdict[_Run, list[ViewProgress]](list)
         for progress in progresses:
             by_view[_Run.of(progress)].append(progress)

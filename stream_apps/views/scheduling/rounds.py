@@ -2,6 +2,8 @@
 
 Otherwise, the quickest views would keep a busy worker's queue full, and the others would wait in it at each repartition. A view
 that others read would also be refreshed for each of them.
+
+A round is the epochs that began together. The next one begins when these have finished, not counting slow or suspended views.
 """
 
 import math
@@ -14,13 +16,13 @@ from fluvial.stream_apps.worker.partition_state import PartitionState
 # A round ends without a view that has not advanced for so long in an idle worker: it waits for another worker.
 QUIET_SECONDS = 0.7
 MAX_SECONDS = 30.0
-# A long round has many views, which take long to look at. It does so after this share of its age.
+# A long round has many views, which take long to look at. So a round is only polled again after this share of its age.
 POLL_SHARE = 0.05
 
 
 @dataclass(slots=True)
 class Round:
-    """``epochs`` are those that it has begun, by the name of the view. Times are monotonic."""
+    """One round. ``epochs`` are the epochs that it has begun, by the name of the view. Times are monotonic."""
 
     started_at: float = -math.inf
     epochs: Mapping[str, int] = field(default_factory=dict)

@@ -1,6 +1,12 @@
 """The background work that views add to a worker: writing their marks and barriers, and reporting their positions.
 
 A timer writes the due marks once a second. While the process has CPU time to spare, an early flush does so more often.
+
+`ViewTasks` is the worker's extension that connects the other modules of this package to its timers and batches. It also writes
+expiry marks, looks after the disk cache, and tunes how the worker fetches and publishes. A flush writes the marks that are due. A
+round is the epochs that a worker's views begin together. A position says how far a view has published, and is committed with the
+offsets. A view rests while its lag lets it wait. A pack is a router's batch of records for one task. A visit is a background task
+for one partition.
 """
 
 import asyncio
@@ -370,7 +376,7 @@ class ViewTasks(WorkerExtension):
         if view.declared.alert or (rebuild is not None and rebuild.is_unfinished):
             return 0
         lag_ms = 0 if self._waits.is_awaited(view.result_topic) else view.declared.lag_ms
-        # This one does not prolong a wait, which cannot end before the sink has caught up.
+        # The lag for backpressure does not prolong a reader's wait, which cannot end before the sink has caught up.
         return max(lag_ms, BACKPRESSURE_LAG_MS) if view.result_topic in self._sinks.slow_topics else lag_ms
 
     async def _poll_waits(self) -> None:

@@ -1,7 +1,10 @@
 """Combines the columns of several copies of a table's partition, a segment at a time.
 
+In release 0.3, each view stored its own copy of a table, with only the columns that it needed. An upgrade builds the table from
+these copies.
+
 One copy is the base, and decides which rows there are. It is left-joined with each copy that has further columns: by id, or else
-the n-th event of a key and time with the n-th. A row without a certain partner gets nulls, and the history says so.
+the n-th event of a key and time with the n-th. A row without a certain partner gets nulls, and the table's history says so.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -48,7 +51,7 @@ class CopyMerger:
     """Adds the columns of other copies of a table to the rows of one copy, the base.
 
     Attributes:
-        types: those of all columns of the result.
+        types: the SQL types of all columns of the result.
         newest_times: for each set of columns that some rows have got, their greatest event time (epoch ms) if it is known.
     """
 
@@ -73,7 +76,7 @@ class CopyMerger:
         return copy.extent != self._base.extent, copy.missing_records, not copy.rows.has_ids, -len(copy.types)
 
     def read(self, end_offset: int | None) -> Iterator[pa.Table]:
-        """Yield the rows of the base with all columns, once. See `CopiedRows.read`."""
+        """Yield the rows of the base with all columns; of events, only those before ``end_offset``. Call it only once."""
         for join in self._joins:
             join.build_index()
         for part in self._base.rows.read(end_offset):

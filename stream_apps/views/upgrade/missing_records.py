@@ -1,4 +1,8 @@
-"""Estimates how complete the copy of a table in a view of 0.3 is, which has no history."""
+"""Estimates how many records are missing from the copy of a table that a view of release 0.3 has stored for itself.
+
+A stored table records that number, but such a copy does not. So it is derived from the counts in the view's component: its part
+of a checkpoint.
+"""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,6 +1,7 @@
 """Runs a view whose plan has version 1 or 2, until it is rebuilt. All that 0.3 did differently is here.
 
-A worker of 0.3 may have published rows beyond its last checkpoint, so its successor must repeat them exactly. 0.3 had no epochs,
+A worker of 0.3 may have published rows beyond its last checkpoint, so the next worker must repeat them exactly. 0.3 had no
+epochs,
 a shuffle topic for each view, and a copy of the table in each view. Version 2 differs only in that it begins with epochs.
 """
 
@@ -105,7 +106,7 @@ class EarlyPlanOperator(ViewOperator):
         return routes
 
     def choose_table(self, flow: Flow) -> StoredTable | None:
-        """From an erasure on that only the table applies, the view needs a copy."""
+        """Return the table to read. At an erasure that the table applies but this view ignores, the view gets its own copy."""
         mark_rows = flow.records.offset.searchsorted(flow.batch.offset[flow.batch.kind != EVENT])
         if any(map(self._ignores, read_erasure_marks(flow.records, mark_rows).values())):
             self.separate()
@@ -116,7 +117,7 @@ class EarlyPlanOperator(ViewOperator):
         return super().store_rows(flow, own_slices)
 
     def _ignores(self, erasure: ErasureMark | DeletionMark | None) -> bool:
-        """A view of 0.3 could only erase by the columns that it needed."""
+        """Return whether the view ignores an erasure. A view of 0.3 could only erase by the columns that it needed."""
         if not isinstance(erasure, ErasureMark) or erasure.is_for_all_views:
             return False
         table = self.view.tables[self._step.place]

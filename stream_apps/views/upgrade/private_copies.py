@@ -2,6 +2,9 @@
 
 The events of a `Fold` are in nested rows, and have no ids unless one of its expressions can fail. They are numbered anew, in an
 order that keeps that of each key and period, on which sums of doubles depend.
+
+A `Fold` is a node that aggregates events by key and period. A nested (packed) row holds many of its events, in lists. A fork is a
+view's own version of a stored table, in the present format.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -79,7 +82,7 @@ class CopiedRows:
 
     @cached_property
     def summary(self) -> CopySummary:
-        """See `CopySummary`."""
+        """The number of rows, the first offset, and the columns with nulls. Computing it reads the whole copy."""
         row_count = 0
         first_offsets = []
         columns_with_nulls = set()
@@ -91,7 +94,7 @@ class CopiedRows:
         return CopySummary(row_count, min(first_offsets, default=None), columns_with_nulls)
 
     def read(self, end_offset: int | None = None) -> Iterator[pa.Table]:
-        """Yield the rows; events by their ids, up to an offset. Without ids of their own, they have that of their nested row."""
+        """Yield the rows. Events are sorted by id, and end before ``end_offset``; those without an id have their nested row's."""
         if self.table.primary_key:
             return self._read_stored()
         if EVENT_IDS in self.store.schema.names:
