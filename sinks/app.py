@@ -1,4 +1,13 @@
-"""The sink: a Faust app that writes every row of its topics to Cassandra and then acknowledges it."""
+"""The sink: a Faust app that writes every row of its topics to Cassandra and then acknowledges it.
+
+Workers publish the rows of each view to a result topic. The sink fetches these records, decodes them, and writes or deletes their
+rows: with CQL, or for a backlog by streaming an SSTable to the replicas (a bulk load). It also adds each new key (a series) to
+the catalogue of series, the Cassandra table that lists the keys of all views. Bad records go to a dead-letter topic. If there are
+too many of them (a bad range), their partition is paused.
+
+In this file, a lane is an asyncio task that writes some fetched batches of one topic. It is unrelated to a worker's lanes. A
+slice is the share of a lane's records that is decoded at a time. The watchdog stops a service whose topics make no progress.
+"""
 
 import asyncio
 import contextlib
@@ -64,14 +73,19 @@ MakeDeadLetters = Callable[[RecordColumns, Sequence[RowError]], Sequence[Produce
 
 @dataclass(frozen=True, slots=True)
 class SinkTopic:
-    """The target of a topic; ``dead_letters`` wraps records that are invalid or that Cassandra rejects.
+    """A topic that the sink reads, and how its records become rows of a Cassandra table.
 
-    Erased records are skipped. Their deletion only protects them in the table that had them, and only for some days.
+    Erased records are skipped. Deleting their rows is not enough: a tombstone only hides a row in the table that had it, and only
+    for some days.
 
     Attributes:
-        select_rows: returns which records to write; None: all.
-        generation: that of the rows for which the table is laid out.
-        is_held: no offsets are committed, so that the rows of the next generation can be read again.
+        target: the table, and the functions that add columns, write timestamps and expiries to decoded records.
+        dead_letters: returns the dead letters for records that are invalid or that Cassandra rejects.
+        erased_offsets: the offsets of the erased records, by topic and partition.
+        outdated: the offsets of records that newer ones had replaced, and that an erasure hides too. They are also skipped.
+        select_rows: returns which records to write. If it is None, all are written.
+        generation: the generation of the view for whose rows the Cassandra table is laid out.
+        is_held: whether the sink commits no offsets, so that it can read the rows of the view's next generation again.
     """
 
     name: str
@@ -89,7 +103,7 @@ class SinkTopic:
 class _PreparedSlice:
     """Decoded records: the rows to write and to delete, the invalid records, and the series that are new to the catalogue.
 
-    ``source_rows`` has the row number of each record in `TopicRecords.joined`.
+    ``source_rows`` has the row number of each record among all records of its lane. ``nulls`` counts records without a value.
     """
 
     records: RecordColumns
@@ -113,7 +127,7 @@ class SinkCounts:
 class Sink:
     """The sink of one process: `app` is its Faust app, `writer` writes to Cassandra.
 
-    Fetched batches wait for a lane (`waiting_batches`), and are acknowledged when Cassandra has acknowledged all of their
+    Fetched batches wait until a lane is free, and are acknowledged when Cassandra has acknowledged all of their
     rows. While Cassandra is unavailable, consumption is paused. On a rebalance, batches that do not finish soon are
     abandoned without acknowledgement, and the next owner of the partition reads them again.
     """
@@ -135,9 +149,10 @@ class Sink:
     ) -> None:
         """Check the tables and prepare their statements. `close` closes the session. Blocking.
 
-        ``from_available`` has the gaps in the log that are accepted; see `GapPolicy` for ``on_skipped`` and ``is_settled``.
-        An app needs a topic. So while there are no others, it reads ``idle_topic``, and ignores its records.
-        ``limits`` are those by which the topics' functions for dead letters refuse records.
+        A gap is a range of offsets that the sink needs, but that Kafka no longer has. ``from_available`` has the gaps that the
+        operator has accepted, and ``on_skipped`` is awaited for each of them. ``is_settled`` says whether `fluvial apply` has
+        already dealt with a gap. A Faust app needs a topic, so while ``topics`` is empty, the sink reads ``idle_topic`` and
+        ignores its records. ``limits`` must be the limits by which `SinkTopic.dead_letters` detects a bad range.
 
         Raises:
             SinkError: a table is missing, differs from its declaration, has other columns than its rows, or keeps them for too
@@ -211,10 +226,10 @@ class Sink:
         return self._topics
 
     async def reload(self, topics: Sequence[SinkTopic]) -> None:
-        """Continue with other topics. Afterwards, no row is written to a table that they lack.
+        """Switch to another list of topics. Afterwards, no row is written to the table of a topic that is not in the list.
 
         Raises:
-            SinkError: as at the start.
+            SinkError: the table of a new or rebuilt view is missing, or does not fit its declaration or its rows.
         """
         generations = {name: topic.generation for name, topic in self._topics.items()}
         new_topics = [topic for topic in topics if generations.get(topic.name) != topic.generation]
@@ -236,7 +251,7 @@ class Sink:
         await self.app.resubscribe([BatchTopic(name) for name in by_name or self._idle_topics], self._agent, switch)
 
     def _refresh_tables(self, topics: Sequence[SinkTopic]) -> None:
-        """By itself, the driver learns of a change only after some seconds."""
+        """Make the driver read the schemas of tables now. By itself, it learns of a change only after some seconds."""
         for topic in topics:
             self._session.cluster.refresh_table_metadata(self._keyspace, topic.target.table.name)
 
@@ -311,16 +326,22 @@ class Sink:
             lane.add_done_callback(partial(self._end_lane, batches))
 
     def _count_allowed_lanes(self, topic: str) -> int:
-        """A batch that overtook the retry of a bad range would seem to end the pause."""
+        """Allow only one lane during a bad range: a batch that overtook the retry would seem to end the pause."""
         return 1 if any(tp.topic == topic for tp in self.pauses.list_bad_ranges()) else LANES
 
     def _awaits_rest_of_burst(self, topic: str) -> bool:
-        """A large epoch of a view should become a few SSTables. Written as it arrives, most of it would need CQL."""
+        """Return whether to wait for more records, because they arrive so quickly that a bulk load will be possible.
+
+        A large epoch of a view should become a few SSTables. If it were written as it arrives, most of it would need CQL.
+        """
         return topic in self._loaders and self._waiting.is_filling_quickly(topic)
 
     @contextlib.asynccontextmanager
     async def collecting_streams(self) -> AsyncIterator[None]:
-        """Prefer full streams to short delays during a block, and hold no other rows back. It replaces `expects_more`."""
+        """Within the block, let batches wait while their topic still gets records, so that bulk loads are as large as possible.
+
+        Topics without bulk loads do not wait. This overwrites `expects_more`, and resets it at the end.
+        """
         self.expects_more = lambda topic: topic in self._loaders and self._waiting.is_filling(topic)
         await self._start_all_lanes()
         try:
@@ -370,13 +391,16 @@ class Sink:
                 raise
 
     def _acknowledge_part(self, topic: SinkTopic, first_batch: FetchedBatch, end_offset: int) -> None:
-        """If Cassandra is slow, a write takes minutes. Commands would see no progress, and each rebalance would undo it."""
+        """Allow commits up to ``end_offset`` while the rest of a lane's records is still being written.
+
+        If Cassandra is slow, a write takes minutes. Commands would see no progress, and each rebalance would repeat the write.
+        """
         prefix = self.app.consumer.prefixes.get(TP(topic.name, first_batch.partition))
         if prefix is not None and not (topic.is_held or self._topics[topic.name].is_held):
             prefix.finish_part(first_batch.first_offset, end_offset)
 
     def _report_progress(self, table: str) -> None:
-        """Tell the watchdog: a single slice can take minutes while Cassandra is slow."""
+        """Tell the watchdog that the topics of a table advance: a single slice can take minutes while Cassandra is slow."""
         topics = [topic for topic, plan in self._plans.items() if plan.name == table]
         self.app.advancing_topics.update(topics or self._topics)  # all topics write to the catalogue
 
@@ -412,7 +436,7 @@ class Sink:
         return errors
 
     async def _try_bulk_load(self, records: RecordColumns, slices: Sequence[I64]) -> list[_PreparedSlice]:
-        """Store the rows of all slices as one SSTable, and return the slices; or return none."""
+        """Store the rows of all slices as one SSTable, and return the slices. Return an empty list if CQL must write them."""
         loader = self._loaders.get(records.topic)
         if loader is None or self._away or not loader.accepts(len(records)):
             return []
@@ -427,7 +451,10 @@ class Sink:
             reporting.cancel()
 
     async def _load_series(self, slices: list[_PreparedSlice], now_ms: int) -> list[_PreparedSlice]:
-        """Return slices without their new series if it could stream these. With many keys, each row has one."""
+        """Try to bulk-load the new series of some slices. Return the slices, without their new series if that has succeeded.
+
+        In a view with many keys, each row has a new series, so the catalogue needs bulk loads too.
+        """
         parts = [prepared.new_series for prepared in slices if prepared.new_series is not None]
         if self._catalogue is None or not await self._catalogue.try_load(parts, now_ms):
             return slices
@@ -493,9 +520,9 @@ class Sink:
     async def _create_dead_letters(
         self, first_batch: FetchedBatch, records: RecordColumns, errors: Sequence[RowError]
     ) -> Sequence[ProducerRecord] | None:
-        """Return the dead letters of the records from a batch on; None if their partition is paused.
+        """Return the dead letters of one partition's records, which begin with ``first_batch``; None if the partition is paused.
 
-        Their good rows stay written.
+        The valid rows among the records stay written in either case.
         """
         create_letters = partial(self._topics[records.topic].dead_letters, records, errors)
         async with self._judging:
@@ -533,6 +560,7 @@ class Sink:
         return None
 
     def _prepare(self, records: RecordColumns, source_rows: I64, now_ms: int) -> _PreparedSlice:
+        """Decode a slice, and encode its inserts and deletions for Cassandra."""
         topic, plan = self._topics[records.topic], self._plans[records.topic]
         if topic.select_rows is not None and not (is_selected := topic.select_rows(records)).all():
             records = select_records(records, np.flatnonzero(is_selected))
@@ -585,6 +613,7 @@ class Sink:
             log.warning("%s: skipping rows older than the retention of %s", name, topic.target.table.name)
 
     async def _on_revoked(self, tps: frozenset[TP]) -> None:
+        """At a rebalance, drop the waiting batches, and give the running lanes a limited time to finish."""
         self._waiting.discard_waiting()
         if self._lanes and not self._away:
             await asyncio.wait(set(self._lanes), timeout=HAND_OVER_SECONDS)
@@ -598,7 +627,7 @@ class Sink:
     async def _follow_pauses(self) -> None:
         """Pause consumption while Cassandra is unavailable; Faust itself resumes partitions after a rebalance.
 
-        Not if a rebalance has abandoned all batches: then the next batch has to find out whether Cassandra is available.
+        It does not pause if a rebalance has abandoned all batches: only a further batch can find out whether Cassandra is back.
         """
         consumer = self.app.consumer
         if self._away and self._lanes:
@@ -610,6 +639,7 @@ class Sink:
 
     @property
     def _away(self) -> bool:
+        """Whether Cassandra is unavailable for the writer of rows or for the writer of the catalogue."""
         return self.writer.paused or (self._catalogue is not None and self._catalogue.paused)
 
     async def _ensure_publisher(self) -> Publisher:
@@ -634,7 +664,7 @@ def _drop_erased(records: RecordColumns, topic: SinkTopic) -> RecordColumns:
 
 
 def gap_hint(gaps: Sequence[Gap]) -> str:
-    """Return the next step."""
+    """Return the advice in the error about offsets that the sink needs, but that Kafka does not have."""
     if any(gap.lost for gap in gaps):
         return GAP_HINT
     options = " ".join(f"--from-available {gap.choice}" for gap in gaps)

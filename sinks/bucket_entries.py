@@ -1,6 +1,10 @@
-"""The entries that a sink adds to the index of buckets; see `fluvial.base.query.views.bucket_index`.
+"""Computes, formats and remembers the entries that a sink adds to a view's index of buckets.
 
-An entry is one int64 here: the bucket in days since the epoch, times `GROUPS`, plus the group.
+A bucket is a day, month or year in the partition key of a view's Cassandra table. The index lets readers skip empty buckets. Keys
+are hashed into `GROUPS` groups, and an entry says that some key of a group has had rows in a bucket. `SeriesCatalogue` stores the
+entries as rows of the catalogue of series, the Cassandra table that lists the keys of views.
+
+An entry is one int64 here: the bucket in days since 1970, times `GROUPS`, plus the group.
 """
 
 from collections import defaultdict
@@ -20,14 +24,17 @@ NO_ENTRIES = np.empty(0, np.int64)
 
 
 def list_entries(days: I64, key_numbers: I64, groups: I64) -> I64:
-    """Return the distinct entries of some rows, ascending. Each row has a bucket, and the number of its key in ``groups``."""
+    """Return the distinct entries of some rows, ascending.
+
+    ``days`` has the bucket of each row, and ``key_numbers`` the number of its key. ``groups`` has the group of each key.
+    """
     if days.min() == days.max():  # as usual; there are fewer keys than rows
         return np.unique(groups) + int(days[0]) * GROUPS
     return np.unique(days.astype(np.int64) * GROUPS + groups[key_numbers])
 
 
 def format_entries(entries: I64) -> list[bytes]:
-    """Return the ``series`` of each entry."""
+    """Return each entry as the text that is stored in the catalogue's column ``series``."""
     days, groups = np.divmod(entries, GROUPS)
     return [
         format_entry(*entry).encode()
@@ -36,7 +43,7 @@ def format_entries(entries: I64) -> list[bytes]:
 
 
 def scan_entries(session: Any, table: QueryTable) -> Iterator[I64]:
-    """Yield the entries for all partitions of a view, page by page. Blocking; raises `DRIVER_ERRORS`."""
+    """Yield the entries for all Cassandra partitions of a view, page by page. Blocking; raises `DRIVER_ERRORS`."""
     names = table.token_columns
     for page in KeyRangeReader(session, CqlSelect(table, names, is_distinct=True)).read(KeyRange()):
         if not page.rows:

@@ -1,9 +1,11 @@
-"""Send many batches at once, on the driver's connections but without its futures.
+"""Sends many CQL batches at once (a burst) for the sink's writer, on the Cassandra driver's connections but without its futures.
 
 For each request, the driver creates a future and a timer, wakes its I/O thread twice, computes two checksums and makes a system
 call. That takes as long as Cassandra needs for ten rows. Anything unusual is left to the driver: a node without a usable
-connection, a statement that the node has forgotten, and all retries. tests/contract/test_driver_internals.py verifies what this
-relies on.
+connection, a statement that the node has forgotten, and all retries. tests/contract/test_driver_internals.py verifies the
+internals of the driver that this module relies on.
+
+As in Cassandra's native protocol, a frame is one message, and a stream is the id that matches a response to its request.
 """
 
 import asyncio
@@ -126,6 +128,7 @@ def _decode_response(version: int, user_types: Any, stream: int, flags: int, opc
 
 
 def _time_out(unanswered: dict[int, _SentRequest]) -> None:
+    """Fail the requests of a burst that are still unanswered, and give up their streams."""
     for number, (request, pool, connection, stream) in unanswered.copy().items():
         # Without the lock, a response could free the stream for another request between these two steps.
         with connection.lock:

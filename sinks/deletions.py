@@ -1,4 +1,7 @@
-"""Deletes rows of a table: the DELETE statement, and its batches for the writer."""
+"""Prepares the DELETE statement of a Cassandra table, and encodes the deletions of rows as CQL batches for the sink's writer.
+
+Deletions use the same classes as inserts: an `InsertPlan` describes a prepared statement, and `RowBatches` has encoded batches.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -45,8 +48,10 @@ def deletion_batches(
 ) -> RowBatches:
     """Group the deletions of some rows into batches of one Cassandra partition each.
 
-    ``plan`` is from `prepare_delete`. ``columns`` include the bucket, and ``timestamps`` has a write timestamp for each of
-    their rows.
+    ``plan`` is from `prepare_delete`, and ``rows`` has the indexes of the rows to delete. ``columns`` must include the whole
+    primary key, with any time bucket, and ``timestamps`` has a write timestamp for each row of ``columns``.
+
+    A batch has at most ``rows_per_batch`` deletions, and fewer if it would exceed `BATCH_BYTES`.
     """
     cells = {name: cql_cells(columns[name], cql_type) for name, cql_type in plan.columns}
     partition_cells = [cells[name] for name in plan.partition_key]

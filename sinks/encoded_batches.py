@@ -1,4 +1,4 @@
-"""Batches whose rows are encoded already, as statements of the driver.
+"""Lets the sink send CQL batches through the Cassandra driver although their rows are already encoded.
 
 `EncodedBatch` is a ``BatchStatement``, so routing, timeouts and callbacks are the driver's own; `EncodedBatchProtocol` writes its
 rows into the message unchanged, where the driver would encode every cell. tests/contract/test_driver_internals.py verifies what

@@ -1,6 +1,7 @@
-"""Flow control of writes: an adaptive limit, backoff, a circuit breaker, and the reaction to each kind of failure.
+"""Flow control of the sink's writes to Cassandra: an adaptive limit, backoff, a circuit breaker, and the reaction to each error.
 
-The controllers have neither I/O nor a clock.
+`CassandraWriter` uses these classes to decide when it sends a request. They do no I/O and have no clock: the caller passes the
+time, in seconds. The functions classify the errors of the driver, and describe them for operators.
 """
 
 import random
@@ -25,7 +26,7 @@ from fluvial.base.cassandra.future_timestamps import FUTURE_TIMESTAMP, FUTURE_TI
 
 @dataclass(slots=True)
 class AdaptiveLimit:
-    """The number of requests in flight: additive increase, multiplicative decrease (AIMD), like TCP.
+    """Limits the requests in flight to between ``least`` and ``most``: additive increase, multiplicative decrease (AIMD).
 
     A round of responses within ``slow_seconds`` increases a fully used limit by one. A slow response or an overload multiplies
     it by ``decrease``, once per round trip: requests sent before the last decrease give no new information.
@@ -150,7 +151,7 @@ _RETRY = (
 )
 
 
-# From the message with which Cassandra rejects a time to live: it concerns all new rows of a table, none of which is invalid.
+# Part of the message with which Cassandra rejects an expiry after 2038. That concerns all new rows of a table, not a single one.
 EXPIRY_LIMIT = "maximum supported expiration date"
 EXPIRY_HINT = "keep rows for a shorter time, or use Cassandra 5.0 or later with `storage_compatibility_mode: NONE`"
 

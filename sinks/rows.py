@@ -1,7 +1,9 @@
-"""Select the rows to write, compute their expiry, and group them into batches of encoded cells.
+"""Turns the decoded columns of result records into CQL batches for the sink: selects rows, encodes them, and groups them.
 
-Compiled loops encode cells for Cassandra's native protocol as spans of one buffer per column, and group equal keys; there is
-no Python object per cell.
+`row_batches` is the entry. It drops expired and superseded rows, and gives the others a write timestamp and a time to live. A
+cell is one value in the encoding of Cassandra's native protocol. `Spans` are byte strings, stored as starts and lengths in one
+buffer. Compiled loops encode the cells of a column as such spans, and group equal keys, so there is no Python object per cell. A
+parameter ``rows`` that is an array has the indexes of the chosen rows in the columns.
 """
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -20,6 +22,7 @@ from fluvial.errors import SinkError
 from fluvial.sinks.row_kernels import UNSET, add_lengths, cut_batches, group_spans, put_cells, put_lists
 from fluvial.sinks.text_cells import parse_cells
 
+# Rows are assembled in groups of this size, which fit into the CPU's cache.
 CACHED_ROWS = 1024
 
 
@@ -65,7 +68,10 @@ def _equal_spans(count: int, width: int) -> tuple[I64, I64]:
 def _joined(
     prefix: bytes, cells: Sequence[Spans], rows: I64, length_bytes: int, tail: int, heads: Spans | None = None
 ) -> Spans:
-    """Return the bytes of some rows. ``heads`` has a span for each of them, which precedes its prefix."""
+    """Return for each chosen row its span of ``heads``, if any, then ``prefix``, and then its cells.
+
+    Each cell is preceded by its length in ``length_bytes`` bytes, and followed by ``tail`` zero bytes.
+    """
     size = np.full(len(rows), len(prefix) + len(cells) * (length_bytes + tail), np.int64)
     if heads is not None:
         size += heads.length
@@ -194,12 +200,14 @@ ReplicaOwner = Callable[[bytes], Hashable]
 
 @dataclass(frozen=True, slots=True)
 class InsertPlan:
-    """A prepared INSERT of one table.
+    """A prepared INSERT of one Cassandra table, with the columns and the primary key of that table.
 
-    ``columns`` are the statement's parameters in order, as (name, CQL type), without the write timestamp and the time to live,
-    which come last (the latter only if ``expires``). ``statement`` is a reference to
-    the driver's prepared statement: without one, the driver forgets it, and cannot prepare it again on a restarted node.
-    ``delete`` is the DELETE of one row, which rows need that replace others.
+    Attributes:
+        columns: the statement's parameters in order, as (name, CQL type). The write timestamp and the time to live follow them.
+        expires: whether the statement has a time to live.
+        statement: the driver's prepared statement. Without this reference, the driver forgets the statement, and cannot prepare
+            it again on a restarted node.
+        delete: the prepared DELETE of one row. It is also sent before a row with nulls, to remove that row's earlier values.
     """
 
     keyspace: str
@@ -234,13 +242,20 @@ class RowTimestamps:
 
 @dataclass(frozen=True, slots=True)
 class RowBatches:
-    """Rows of one table, ready to send: batch i has ``counts[i]`` rows and the routing key ``routing[i]``.
+    """Encoded rows of one table, grouped into CQL batches that are ready to send. Below, i numbers batches and j numbers rows.
 
-    Its bytes are ``body[bounds[i]:bounds[i + 1]]``. ``rows`` is the number of rows in all batches. ``expired`` rows were past
-    their retention, ``superseded`` ones had a newer row with the same primary key. Row j of all batches is row ``source[j]`` of
-    the columns; its bytes are ``body[starts[j]:starts[j + 1]]``, and end with ``ttl[j]`` in seconds if the rows expire.
-    Its write timestamp is ``written[j]``. Its first ``deletion_bytes[j]`` bytes are the DELETE of its earlier versions;
-    that is None if no row has one.
+    Attributes:
+        bounds: the bytes of batch i are ``body[bounds[i]:bounds[i + 1]]``.
+        counts: the number of rows in each batch.
+        routing: the partition key by which the driver chooses a node for each batch.
+        rows: the number of rows in all batches.
+        expired: how many rows were dropped because they were past their retention.
+        superseded: how many rows were dropped for a newer row with the same primary key.
+        source: the index of each row in the columns from which it was encoded.
+        starts: the bytes of row j are ``body[starts[j]:starts[j + 1]]``.
+        ttl: the time to live of each row in seconds, with which its bytes end; None if the rows do not expire.
+        written: the write timestamp of each row.
+        deletion_bytes: how many of each row's first bytes are a DELETE of its earlier versions; None if no row has one.
     """
 
     plan: InsertPlan
@@ -277,7 +292,10 @@ class RowBatches:
 
 
 def result_timestamps(columns: Mapping[str, Column]) -> RowTimestamps:
-    """Return the stamps of result rows without an expiry: written at ``generation << 44 | source_offset``."""
+    """Return the write timestamps of result rows, without expiries. A row's timestamp is its version, so the newest row wins.
+
+    The version is ``generation << 44 | source_offset``.
+    """
     return RowTimestamps(
         version_of(_longs(columns, "generation"), _longs(columns, "source_offset")), None, replaces=True
     )
@@ -322,8 +340,8 @@ def row_batches(
 ) -> RowBatches:
     """Group the given rows by Cassandra partition, in order, into batches of at most ``rows_per_batch`` and `BATCH_BYTES`.
 
-    Small partitions share a batch if they have the same ``owner``, because a message costs more than a row. Without it,
-    any of them can (a cluster of one node).
+    Small partitions share a batch if ``owner`` names one replica for both, as a message costs more than a row. Without ``owner``,
+    as in a cluster of one node, any partitions can share a batch.
 
     Of several rows with the same primary key, only the one with the greatest write timestamp is kept: Cassandra would return
     the same.

@@ -1,10 +1,15 @@
-"""The catalogue of series: the keys of the result tables with their first and last hour, stored beside the rows.
+"""Writes the catalogue of series: the Cassandra table that lists the keys of each result table, with their first and last hour.
 
-Both hours are registers that converge: the last one is written with a timestamp that grows with it, the first one with
-one that falls. So it does not matter how often and in which order they are written. Both timestamps are below the current
-time, so that an ordinary DELETE removes a series. The catalogue can be rebuilt from the tables.
+A series is the rows of one key. Readers use the catalogue to list the keys, and to know which times to ask for. A sink keeps it
+up to date through `SeriesCatalogue`. Commands use `rebuild_series` to compute it again from the tables, and `delete_series`. The
+catalogue's partition key is the name of the table and a shard, which is a hash of the series.
 
-Its table also holds the index of the buckets of views; see `sinks.bucket_entries`.
+Both hours are registers that converge: the last one is written with a timestamp that grows with it, the first one with one that
+falls. So it does not matter how often and in which order they are written. Both timestamps are below the current time, so that an
+ordinary DELETE removes a series.
+
+The same table holds the index of buckets, by which readers skip the empty days, months or years of a view. Keys are hashed into
+groups, and an entry of that index says that some key of a group has had rows in a bucket.
 """
 
 import asyncio
@@ -66,6 +71,7 @@ log = logging.getLogger(__name__)
 ROWS_PER_BATCH = 100
 # The capacity of the cache of written series, at 40 bytes each.
 MAX_REMEMBERED = 5_000_000
+# The cache merges its small array of new series into its large array when the small one exceeds this size.
 MAX_RECENT = 30_000
 # Greater than any number of hours since the epoch, so that the write timestamps of first hours are positive.
 _FIRST_TIMESTAMP = 1 << 33
@@ -73,6 +79,7 @@ _FIRST_TIMESTAMP = 1 << 33
 _FORMER_TIMESTAMP = 1 << 54
 _TIMES = ("first_seen", "last_seen")
 
+# While the catalogue is rebuilt: the limit of concurrent writes and of keys being read, and the series in each write.
 AHEAD = 64
 WRITTEN_AT_ONCE = 10_000
 
@@ -86,10 +93,10 @@ class NewSeries:
     """Series of a table with hours that this process has not written yet.
 
     Attributes:
-        texts: the `key_text` of each, in UTF-8.
-        seen: the array of these series, to cache after the write.
+        texts: the key of each series as text, in UTF-8.
+        seen: int64[_FIELDS, n], the hash, hours and group of each series. It is cached after the write.
         is_new: bool[2, n], whether the first and the last hour must be written.
-        entries: the new entries for the index of buckets, also those of other series.
+        entries: the new entries for the index of buckets, including those of series that are already written.
     """
 
     table: str
@@ -99,7 +106,8 @@ class NewSeries:
     entries: I64
 
 
-# The rows of an array of series, int64[_FIELDS, n]. Hours are epoch ms, and the group is that in the index of buckets.
+# The rows of an array of series, int64[_FIELDS, n]: the hash of the key, the first and the last hour in epoch ms, 1 if Cassandra
+# has rejected the last write, and the key's group in the index of buckets.
 _FIELDS = 5
 _HASH, _FIRST, _LAST, _REJECTED, _GROUP = range(_FIELDS)
 _NO_SERIES = np.empty((_FIELDS, 0), np.int64)
@@ -170,7 +178,7 @@ class SeriesCatalogue:
         self._loader: BulkLoader | None = None
 
     def enable_bulk_loads(self, open_loader: Callable[[InsertPlan], BulkLoader]) -> None:
-        """Let `try_load` stream rows."""
+        """Allow many rows to be streamed to the replicas as an SSTable, instead of being written with CQL."""
         first, last = self._plans
         self._loader = open_loader(replace(first, columns=(*first.columns, last.columns[-1])))
 
@@ -189,10 +197,11 @@ class SeriesCatalogue:
         catalogued: range | None = None,
         bucket: str | None = None,
     ) -> NewSeries | None:
-        """Return the series and hours in the given rows that are not in the cache; None if there are none.
+        """Return the series, hours and index entries of the given rows that this process has not written; None if there are none.
 
-        ``names`` are the columns of a series. A time outside of ``catalogued`` would make readers ask for 2,000 years.
-        ``bucket`` is the column whose values are indexed, if any.
+        ``time`` is the column with the time of a row, and ``names`` are the key columns. Times outside of ``catalogued`` do not
+        extend the hours of a series, because they would make readers ask for 2,000 years. ``bucket`` is the column with the time
+        bucket, if the table has an index of buckets.
         """
         times = columns[time]
         if not len(rows) or not isinstance(times, Longs):
@@ -222,7 +231,7 @@ class SeriesCatalogue:
         earlier = (first < known[_FIRST]) | (later & (known[_REJECTED] == 1))
         new = np.flatnonzero(earlier | later)
         texts = _texts(keys, rows[sample[new]]) if len(new) else []
-        # Also without a bucket, which an edit may add while the series is cached.
+        # Groups are also computed for a table without buckets, because an edit may add those while the series is cached.
         known[_GROUP, new] = _find_groups(texts)
         entries = NO_ENTRIES
         if bucket is not None and isinstance(days := columns[bucket], Longs):
@@ -240,7 +249,7 @@ class SeriesCatalogue:
     async def write_entries(self, table: str, entries: I64, now_ms: int | None = None) -> int:
         """Write the new ones among ascending entries for the index of buckets; return how many Cassandra rejects.
 
-        With ``now_ms``, many entries are streamed.
+        If ``now_ms`` is given and there are enough entries, they are streamed as an SSTable.
 
         Raises:
             SinkError: Cassandra returns a permanent error.
@@ -287,7 +296,7 @@ class SeriesCatalogue:
             self._seen.add(seen)
 
     async def write(self, new: NewSeries) -> int:
-        """Write new series; return of how many Cassandra rejects a row.
+        """Write new series and their index entries with CQL; return the number of series for which Cassandra rejects a row.
 
         Raises:
             SinkError: Cassandra returns a permanent error.
@@ -300,7 +309,7 @@ class SeriesCatalogue:
         return len(rejected)
 
     async def _write_hours(self, table: str, texts: list[bytes], shards: I64, hours: I64, is_new: Mask) -> set[int]:
-        """Return the numbers of the series of which Cassandra rejects a row."""
+        """Write the hours that ``is_new`` selects; return the indexes of the series for which Cassandra rejects a row."""
         encode = partial(self._batches, table, texts, shards, hours, is_new)
         encoded = encode() if len(texts) <= SMALL_RECORDS else await asyncio.to_thread(encode)
         errors = [e for batches in encoded for e in await self.writer.try_write(batches)]
@@ -313,7 +322,7 @@ class SeriesCatalogue:
     async def write_all(self, table: str, keys: Sequence[Sequence[Any]], first_ms: I64, last_ms: I64) -> int:
         """Write keys of a table with the times of their first and last rows (epoch ms), without using the cache.
 
-        Return of how many of them Cassandra rejects a row.
+        Return the number of keys for which Cassandra rejects a row.
 
         Raises:
             SinkError: Cassandra returns a permanent error.
@@ -348,12 +357,15 @@ class SeriesCatalogue:
 
 
 def _find_groups(texts: Sequence[bytes]) -> I64:
-    """Return the `find_group` of each series. The number of groups is a multiple of `SHARDS`, so it gives the shard too."""
+    """Return each series' group in the index of buckets. `GROUPS` is a multiple of `SHARDS`, so the group gives the shard too."""
     return np.fromiter(map(crc32, texts), np.int64, len(texts)) % GROUPS
 
 
 def _compute_timestamps(hours: I64) -> I64:
-    """The last hour is written at its own time in µs: a series that was deleted appears again with a later hour."""
+    """Return the write timestamps of first and last hours, both int64[2, n].
+
+    The last hour is written at its own time in µs, so a series that was deleted appears again when it gets a later hour.
+    """
     return np.stack([_FIRST_TIMESTAMP - hours[0] // HOUR_MS, hours[1] * 1000])
 
 
@@ -372,7 +384,10 @@ def _combine(parts: Sequence[NewSeries]) -> tuple[SeriesRows, I64]:
 
 
 def _as_bounds(times: I64, catalogued: range) -> tuple[I64, I64]:
-    """Return times as first ones and as last ones. Those outside of a range become times that all others replace."""
+    """Return the times twice: as candidates for a first time, and as candidates for a last time.
+
+    A time outside of ``catalogued`` becomes the end of that range which loses against every other candidate.
+    """
     is_inside = (times >= catalogued.start) & (times < catalogued.stop)
     return np.where(is_inside, times, catalogued.stop), np.where(is_inside, times, catalogued.start)
 
@@ -390,7 +405,7 @@ def open_catalogue(
 
 
 def delete_series(session: Any, keyspace: str, table: str, text: str, until_ms: int) -> None:
-    """Delete a series with all times up to ``until_ms`` from the catalogue. It returns with its next later row. Blocking."""
+    """Delete a series with all times up to ``until_ms`` from the catalogue. A later row adds the series again. Blocking."""
     written = {CATALOGUE: until_ms * 1000, FORMER_CATALOGUE: _FORMER_TIMESTAMP + until_ms}
     for catalogue in catalogues_of(session, keyspace):
         statement = prepare_cached(
@@ -438,7 +453,10 @@ def _part(column: Column, cql_type: str, rows: I64) -> list[Any]:
 
 @dataclass(frozen=True, slots=True)
 class Rebuilt:
-    """The result for one table. ``rejected`` counts further series whose catalogue rows Cassandra rejected."""
+    """What `rebuild_series` has done for one table: how many series it has written, and how many partitions the table has.
+
+    ``rejected`` counts the further series, and the entries of the index of buckets, that Cassandra has rejected.
+    """
 
     table: str
     series: int

@@ -14,7 +14,11 @@ from fluvial.sinks.writer import CassandraWriter
 
 @dataclass(slots=True)
 class SinkMetrics:
-    """The metrics of one sink process. Updated in its event loop, read in other threads."""
+    """The metrics of one sink process. Updated in its event loop, read in other threads.
+
+    ``writer`` writes the rows of views, and ``catalogue`` writes the table that lists their keys. Each has its own counters.
+    ``wall`` returns the seconds since 1970.
+    """
 
     writer: CassandraWriter
     topics: tuple[str, ...] = ()
@@ -38,7 +42,10 @@ class SinkMetrics:
         self._dead.add(letters, topic)
 
     def count_written(self, topic: str, table: str, records: int, timestamps_ms: I64) -> None:
-        """Count records whose rows Cassandra has just acknowledged. ``timestamps_ms`` are Kafka's, of the written ones."""
+        """Count records whose rows Cassandra has just acknowledged, and measure the delay since their Kafka timestamps.
+
+        ``timestamps_ms`` has only the records whose rows were written.
+        """
         self._records.add(records, topic)
         if (table,) not in self._delay:
             self._delay[(table,)] = ArrayHistogram(metrics.SINK_DELAY)

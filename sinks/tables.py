@@ -1,6 +1,7 @@
-"""The table of each topic: its INSERT statement, and the columns that are added to a row.
+"""Describes the Cassandra table to which the sink writes each topic, and checks that table before the first write.
 
-These are the write timestamp, the expiry and, for alerts, the day.
+`prepare_insert` and `require_expiry` compare a table with its declaration, and `replica_owner` helps to batch rows by node. A
+`TableTarget` adds to decoded records what their rows need: the write timestamp, the expiry and, for alerts, the day.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,6 +26,7 @@ from fluvial.stream_apps.plan.results import ResultTable
 
 _HINT = "`fluvial init` creates missing tables and lists differences"
 
+# 2038-01-19, the last expiry that Cassandra's older storage format can express.
 LAST_EXPIRY_MS = 1000 * (2**31 - 2)
 # Times up to so far in the future are ordinary ones, such as the end of a window.
 _DAYS_AHEAD = 366
@@ -79,7 +81,7 @@ def require_expiry(session: Any, tables: Iterable[Table], now_ms: int) -> None:
     A role without access to Cassandra's settings skips the check for 5.0; then the writer stops at the first such row.
 
     Raises:
-        SinkError: it does not.
+        SinkError: the retention of a table reaches beyond 2038-01-19, and Cassandra does not accept that.
     """
     late = [t for t in tables if t.retention_days and now_ms + t.retention_days * DAY_MS > LAST_EXPIRY_MS]
     if not late:
@@ -105,7 +107,8 @@ def require_expiry(session: Any, tables: Iterable[Table], now_ms: int) -> None:
 def replica_owner(session: Any, keyspace: str) -> ReplicaOwner | None:
     """Return a function that names one local replica of a routing key; None for a single node.
 
-    Large clusters have so many different sets of replicas that rows of the same set would rarely fill a batch.
+    Rows with the same replica may share a batch. Large clusters have so many different sets of replicas that rows with the
+    same whole set would rarely fill one.
     """
     metadata = session.cluster.metadata
     if len(metadata.all_hosts()) < 2:
@@ -145,10 +148,15 @@ def _key(partition_key: Sequence[str], clustering: Sequence[str]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class TableTarget:
-    """A table, its column with the row's time (the first clustering column), and the functions that complete its rows.
+    """The Cassandra table of a topic, and the functions that turn decoded records into its rows.
 
-    ``complete`` adds the columns of the table that are not in the decoded ones.
-    For the other attributes, see `ResultTable`.
+    Attributes:
+        time: the column with the time of a row; empty if there is none.
+        complete: adds the columns of the table that are not among the decoded ones.
+        stamps: returns the write timestamps and the expiries of the rows.
+        series_key: the key columns that are listed in the catalogue of series, the table of all keys that have rows.
+        catalogued_ms: the range of times that this catalogue covers.
+        indexed_bucket: the column with the time bucket, if the sink records in an index which buckets have rows.
     """
 
     table: Table
@@ -160,7 +168,7 @@ class TableTarget:
     indexed_bucket: str | None = None
 
     def rows(self, columns: Columns) -> tuple[Columns, RowTimestamps]:
-        """Return all columns of the table and the stamps of the rows."""
+        """Return all columns of the table, and the write timestamps and expiries of the rows."""
         return self.complete(columns), self.stamps(columns)
 
 
@@ -181,7 +189,8 @@ def declared_target(result: ResultTable) -> TableTarget:
     def stamps(columns: Columns) -> RowTimestamps:
         expires_ms = result.read_expiries(columns)
         if expires_ms is not None:
-            # One row with a time in the far future must not stop the sink. `require_expiry` covers those of the present.
+            # One row with a time in the far future must not stop the sink, so it never expires.
+            # `require_expiry` has checked that Cassandra accepts the expiry of rows with present times.
             accepted_ms = max(
                 LAST_EXPIRY_MS, time_ns() // 1_000_000 + (result.table.retention_days + _DAYS_AHEAD) * DAY_MS
             )

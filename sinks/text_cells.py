@@ -1,4 +1,7 @@
-"""Encodes cells whose values travel as text, because columns have no such type: exact numbers and UUIDs."""
+"""Encodes exact numbers and UUIDs as cells, that is, as values in the binary format of Cassandra's native protocol.
+
+The sink's decoded columns have no types for these values, so they arrive as text. `Spans` is a column of byte strings.
+"""
 
 from collections.abc import Callable, Mapping
 

@@ -1,4 +1,4 @@
-"""The records of a topic that are written together, and the way back from their errors to their partitions."""
+"""Joins the records that the sink writes together, from one or more Kafka partitions, and maps errors back to each partition."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -12,9 +12,9 @@ class TopicRecords:
     """Records of one or more partitions.
 
     Attributes:
-        parts: those of each partition.
-        joined: all parts in a row. Its partition and offsets identify no record.
-        slices: the row numbers in ``joined`` that are decoded together.
+        parts: the records of each partition.
+        joined: all parts, concatenated. With several parts, its partition and offsets do not identify a record.
+        slices: groups of row numbers in ``joined``. The sink decodes one group at a time, which limits its memory.
     """
 
     def __init__(self, parts: Sequence[RecordColumns]) -> None:

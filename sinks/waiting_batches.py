@@ -1,4 +1,4 @@
-"""Fetched batches that wait for their turn, and are then written together.
+"""The sink's queue of batches that it has fetched from Kafka. They wait for their turn, and are then written together.
 
 A fetch has about one row per Cassandra partition, and a request costs several times as much as a row. So the sink reads ahead
 while it writes, and then takes everything that has arrived for one Kafka partition. The further Cassandra falls behind, the
@@ -23,20 +23,23 @@ MAX_RECORDS, MAX_BYTES = 1_000_000, 96 << 20
 TAKEN_RECORDS, TAKEN_BYTES = 220_000, 16 << 20
 # Limits of a small write, which takes few milliseconds. It may have several partitions, and needs no thread.
 SMALL_RECORDS, SMALL_BYTES = 1_024, 256 << 10
-# How long batches may wait although a lane is free, if more are expected.
+# How long batches may wait although the sink could start another write, if more records are expected.
 MAX_WAIT_SECONDS = 30.0
-# While a topic gets so many records in so long, it has a burst: its batches wait for a full write, but only briefly.
+# A topic has a burst while it gets `BURST_RECORDS` within `BURST_SECONDS`. Its batches then wait briefly for a full write.
 BURST_RECORDS = 10_000
 BURST_SECONDS = 0.5
 MAX_BURST_WAIT_SECONDS = 3.0
-# A worker publishes a large epoch in parts, with shorter pauses than this.
+# A topic that gets no batch for this long has stopped filling. A worker publishes a large result with shorter pauses.
 QUIET_SECONDS = 2.0
 # So many records are decoded at a time. Their columns and cells take about 1 KB per row.
 SLICE_RECORDS = 16_000
 
 
 class WaitingBatches:
-    """The batches of all topics from `add` until `release`. Partitions take turns."""
+    """Queues batches by topic and partition, and lets the partitions take turns.
+
+    A batch counts against the limits of memory from `add` until `release`, so also while it is written after `take`.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -50,7 +53,7 @@ class WaitingBatches:
         self._bytes = 0
 
     def has_room(self, topic: str) -> bool:
-        """Return whether a topic may add a batch. One without any always may, so that no backlog blocks other topics."""
+        """Return whether a topic may add a batch. A topic without batches always may, so that no backlog blocks other topics."""
         return not self._batches_of_topic[topic] or (self._records < MAX_RECORDS and self._bytes < MAX_BYTES)
 
     def is_waiting(self, topic: str) -> bool:

@@ -1,4 +1,9 @@
-"""Writes batches of rows to Cassandra: asyncio outside, driver callbacks inside."""
+"""Writes the sink's encoded rows to Cassandra as CQL batches, with flow control and retries, and finds the rows that it rejects.
+
+Callers await `CassandraWriter.write` or `try_write`. Each call is a job, which is sent in parts: one for each batch, and two
+halves for each part that Cassandra calls invalid. Responses arrive in the driver's thread, which hands them to the event loop.
+While Cassandra is unavailable, only single requests (probes) are sent, until one succeeds.
+"""
 
 import asyncio
 import contextlib
@@ -41,9 +46,11 @@ SLOW_WRITE_SECONDS = 5.0
 
 @dataclass(slots=True)
 class WriterCounts:
-    """The counters of a writer; ``limit`` and ``in_flight`` are current values.
+    """The counters of a writer. ``limit`` and ``in_flight`` are the present numbers of allowed and of unanswered requests.
 
-    Cassandra has acknowledged ``rows``, of which ``bulk_loaded`` were streamed, and rejected ``rejected`` rows.
+    Cassandra has acknowledged ``rows``, of which ``bulk_loaded`` were streamed as SSTables, and rejected ``rejected`` rows. The
+    ``expired`` rows were past their retention, and the ``superseded`` ones had a newer version, so neither were sent. ``pauses``
+    counts the outages of Cassandra.
     """
 
     rows: int = 0
@@ -66,7 +73,14 @@ class WriterCounts:
 
 
 class _Write:
-    """One write: the number of parts that are not acknowledged yet, and the rows that Cassandra rejects."""
+    """A job: one call of `CassandraWriter.try_write`.
+
+    Attributes:
+        open: the number of parts that are neither acknowledged nor rejected yet.
+        refused: the rows that Cassandra has rejected.
+        checked: the task that checks, after the first invalid part, whether the table has changed.
+        tasks: the running tasks that retry or halve parts.
+    """
 
     __slots__ = ("batches", "begun", "checked", "done", "open", "refused", "tasks")
 
@@ -86,6 +100,7 @@ class _Write:
             first += rows
 
     def settle(self) -> None:
+        """Count one part as acknowledged or rejected. The last one completes the job."""
         self.open -= 1
         if self.open == 0 and not self.done.done():
             self.done.set_result(None)
@@ -194,7 +209,7 @@ class CassandraWriter:
             raise SinkError(f"{message}: {refused[0].message}", hint="the other rows were written")
 
     async def try_write(self, batches: RowBatches) -> list[RowError]:
-        """Like `write`, but return the rows that Cassandra rejects, in order, with its reasons.
+        """Write all rows, and return those that Cassandra rejects, in order and with its reasons.
 
         Raises:
             SinkError: Cassandra returns a permanent error.
@@ -290,6 +305,7 @@ class CassandraWriter:
     def _answered(
         self, part: _RowRange, attempt: int, sent_at: float, error: BaseException | None, in_flight: int
     ) -> None:
+        """Handle the response to a part: count a success, or else retry the part, halve it, or fail its job."""
         now = self._clock()
         self._in_flight -= 1
         self._moved.set()

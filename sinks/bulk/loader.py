@@ -1,7 +1,8 @@
-"""Decide when rows are streamed, and stream them.
+"""Decides whether the sink bulk-loads a backlog of rows, and performs the load.
 
-Rows count as stored only if all replicas have them, and the ring was the same before and after. Otherwise the sink writes
-them with CQL. That is harmless for the replicas that have them, because the write timestamps are the same.
+A load builds an SSTable, Cassandra's data file, and streams it directly to the replicas, which is faster than CQL. Rows count as
+stored only if all replicas have them, and the ring (the assignment of tokens to nodes) was the same before and after. Otherwise
+the sink writes them with CQL. That is harmless for the replicas that have them, because the write timestamps are the same.
 """
 
 import asyncio
@@ -55,13 +56,16 @@ class BulkLoader:
         return now >= self._paused_until and rows * self._share_of_node >= least_rows
 
     async def try_load(self, slices: Sequence[RowBatches], now_ms: int) -> bool:
-        """Return whether the rows are now stored by all of their replicas. Their times to live count from ``now_ms``."""
+        """Stream rows, and return whether all of their replicas have stored them. Their times to live count from ``now_ms``."""
         filled_slices = [batches for batches in slices if batches.rows]
         row_count = sum(batches.rows for batches in slices)
         return await self.try_stream(row_count, partial(build_sstable, filled_slices, now_ms=now_ms))
 
     async def try_stream(self, row_count: int, build: Callable[[TableSchema], SSTable]) -> bool:
-        """Like `try_load`, for the rows that ``build`` returns in a thread."""
+        """Stream the SSTable that ``build`` creates in a thread, and return whether all replicas have stored it.
+
+        Nothing is built unless the loader `accepts` ``row_count`` rows now.
+        """
         if not self.accepts(row_count):
             return False
         self._stream_times.append(self._clock())

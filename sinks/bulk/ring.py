@@ -1,4 +1,8 @@
-"""Which nodes need which partitions. A stream has no coordinator, so the sink sends each row to all of its replicas."""
+"""Reads Cassandra's token ring, which tells a bulk load which nodes need which partitions.
+
+A bulk load streams a data file directly to the nodes. Unlike a CQL write, it has no coordinator that forwards rows, so the sink
+must send each row to all of its replicas. Gossip is the state of the cluster that the nodes exchange with each other.
+"""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -45,7 +49,7 @@ class Ring:
         return len(self.replicas[0]) / len(self.nodes)
 
     def assign(self, tokens: I64) -> dict[RingNode, Mask]:
-        """Return the nodes that are a replica of some of the tokens, and of which."""
+        """Return for each node a mask of the tokens that it stores. Nodes that store none of them are left out."""
         ranges = np.searchsorted(self.last_tokens, tokens) % len(self.last_tokens)
         masks = {node: np.array([node in replicas for replicas in self.replicas])[ranges] for node in self.nodes}
         return {node: mask for node, mask in masks.items() if mask.any()}

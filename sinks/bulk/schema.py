@@ -1,4 +1,8 @@
-"""What a stream has to say about its table, and which tables can be streamed."""
+"""Reads the schema of a Cassandra table for a bulk load, and checks that the table can be bulk-loaded.
+
+A bulk load streams an SSTable, Cassandra's data file, to the nodes. That file must name the table's id and the internal types of
+its columns, and have rows and cells in Cassandra's order. An `InsertPlan` has the columns and the key that the sink expects.
+"""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -65,7 +69,11 @@ _SELECT_VIEWS = "SELECT base_table_name FROM system_schema.views WHERE keyspace_
 
 @dataclass(frozen=True, slots=True)
 class TableSchema:
-    """A table as it is now. ``descending`` names clustering columns; ``regular`` is in the order of a row's cells."""
+    """The present schema of a table, as an SSTable needs it.
+
+    ``descending`` names the clustering columns that are sorted in descending order. ``regular`` names the columns outside the
+    primary key, in the order of a row's cells.
+    """
 
     plan: InsertPlan
     id: UUID
@@ -80,7 +88,7 @@ class TableSchema:
 def read_schema(session: Any, plan: InsertPlan) -> TableSchema:
     """Return the current schema of a plan's table. Blocking.
 
-    A node does not check a stream against the table, so this is read for each one. The id is read first: if the table
+    A node does not check a stream against the table, so each stream reads the schema. The id is read first: if the table
     is created again meanwhile, the node rejects that id.
 
     Raises:

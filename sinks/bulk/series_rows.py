@@ -1,6 +1,8 @@
-"""The rows of the catalogue of series in an SSTable; see `row_format`.
+"""Builds an SSTable (Cassandra's data file) with rows of the catalogue of series, for a bulk load.
 
-Each of their two cells has a write timestamp of its own. That takes two statements of CQL, but only one row here.
+The catalogue is the table that lists each key of a view (a series) with the first and the last hour in which it has rows. Each of
+these two cells has a write timestamp of its own. That takes two statements of CQL, but only one row here. A row has fixed-size
+fields before and after the text of its series, which are built as numpy records. A vint is Cassandra's variable-length integer.
 """
 
 from typing import NamedTuple
@@ -29,7 +31,15 @@ _AFTER_SERIES = np.dtype([("size", "u1"), ("previous_size", "u1"), ("timestamp",
 
 
 class SeriesRows(NamedTuple):
-    """Distinct series of one table. ``hours`` and their timestamps ``written`` are int64[2, n]: the first and the last."""
+    """Distinct series of one view, as rows of the catalogue.
+
+    Attributes:
+        table: the name under which the catalogue lists the series.
+        shards: for each series, the number that forms its partition key together with ``table``.
+        series: the text of each key.
+        hours: int64[2, n], the first and the last hour of each series, in epoch ms.
+        written: int64[2, n], the write timestamps of these hours.
+    """
 
     table: str
     shards: I64
@@ -39,10 +49,10 @@ class SeriesRows(NamedTuple):
 
 
 def build_series_sstable(rows: SeriesRows, schema: TableSchema, now_ms: int) -> SSTable:
-    """Return a file with at least one series.
+    """Return the SSTable of ``rows``, which must have at least one series.
 
     Raises:
-        NotLoadedError: CQL would reject one.
+        NotLoadedError: a series is so long that CQL would reject it.
     """
     lengths = pc.binary_length(rows.series).to_numpy()
     if lengths.max() > MAX_KEY_BYTES:

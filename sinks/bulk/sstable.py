@@ -1,7 +1,7 @@
-"""Rows in the order of an SSTable's data file, and the header that describes them.
+"""Builds an SSTable for a bulk load: rows in the format and order of Cassandra's data file, and the header that describes them.
 
-The node builds the index, the Bloom filter and the statistics. It relies on the sender for the order of the rows in a
-partition, and for valid keys.
+The node that receives the file builds the index, the Bloom filter and the statistics. It relies on the sender for the order of
+the rows in a partition, and for valid keys. The file stores times as differences from the values in a `TimeBase`.
 """
 
 import struct
@@ -35,9 +35,10 @@ _PIECES_PER_READ = 4096
 
 @dataclass(frozen=True, slots=True)
 class SSTable:
-    """A data file that is ``pieces`` in the given ``order``.
+    """A data file in memory. Its bytes are the byte strings in ``pieces``, taken at the indexes in ``order``.
 
-    Partition i has the token ``tokens[i]`` and ``piece_counts[i]`` pieces: its key, its rows and its end.
+    Partition i has the token ``tokens[i]`` and consists of ``piece_counts[i]`` pieces: its key, each of its rows, and an end
+    marker.
     """
 
     header: bytes
@@ -65,7 +66,9 @@ class SSTable:
 
 
 def build_sstable(slices: Sequence[RowBatches], schema: TableSchema, now_ms: int) -> SSTable:
-    """Return the newest row of each primary key. The slices are not empty, and their times to live count from ``now_ms``.
+    """Return an SSTable with the newest row of each primary key.
+
+    ``slices`` are rows that were encoded for CQL. None of them may be empty, and their times to live count from ``now_ms``.
 
     Raises:
         NotLoadedError: CQL might reject one of the rows, or the format cannot express it.
@@ -81,9 +84,10 @@ def build_sstable(slices: Sequence[RowBatches], schema: TableSchema, now_ms: int
 
 
 def sort_rows(rows: pa.Table, schema: TableSchema, base: TimeBase) -> SSTable:
-    """Return the newest encoded ``row`` of each primary key.
+    """Return an SSTable of encoded rows, sorted in Cassandra's order and with only the newest row of each primary key.
 
-    The other columns are the partition ``key``, the timestamp ``written``, and the clustering columns, named by their position.
+    ``rows`` has the columns ``row`` (the encoded bytes), ``key`` (the partition key), ``written`` (the write timestamp), and the
+    clustering columns, named by their position.
     """
     keys = rows["key"].combine_chunks().dictionary_encode()
     partitions = _sort_partitions(keys.dictionary)
@@ -95,7 +99,7 @@ def sort_rows(rows: pa.Table, schema: TableSchema, base: TimeBase) -> SSTable:
     else:
         row_order = _sort_newest(rows.drop_columns(["key", "row"]), partition_of_row, schema)
 
-    # The pieces are all rows, then the start of each partition, then the end of any.
+    # The pieces are all rows, then the start of each partition, then one end marker that all partitions use.
     starts = _encode_starts(partitions["key"].combine_chunks())
     pieces = pa.concat_arrays([*rows["row"].chunks, starts, pa.array([_END_OF_PARTITION], pa.large_binary())])
     sorted_partitions = partition_of_row[row_order]
@@ -128,7 +132,7 @@ def _encode_starts(keys: pa.Array) -> pa.Array:
 
 
 def _convert_slice(batches: RowBatches, schema: TableSchema, base: TimeBase) -> pa.Table:
-    """Return the rows with what they are sorted by."""
+    """Convert rows from the encoding of CQL to that of an SSTable, and return them as the table that `sort_rows` takes."""
     rows, cells = convert_rows(batches, schema, base)
 
     def join_cells(names: Sequence[str]) -> Spans:

@@ -1,1 +1,4 @@
-"""Reads the log again, for rebuilds, audits and erasures: its offsets in `bounds`, and its records in `sources`."""
+"""Reads the records of a topic again, for rebuilds, audits and erasures.
+
+`bounds` finds out which offsets Kafka has, and `sources` reads ranges of records from Kafka or from the archive.
+"""

@@ -1,4 +1,4 @@
-"""The offsets that the log of a topic has."""
+"""Asks Kafka which offsets each partition of a topic still has, so that callers can tell whether records can be read again."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -10,14 +10,17 @@ from fluvial.settings import Settings
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """A topic: its id, and the first and the end offset of each partition."""
+    """The extent of a topic in Kafka: its id, and the first and the end offset of each partition."""
 
     topic_id: str = ""
     first_offsets: tuple[int, ...] = ()
     end_offsets: tuple[int, ...] = ()
 
     def has_deleted(self, next_offsets: Sequence[int]) -> bool:
-        """Return whether a reader at these offsets would miss records. It is at 0 in further partitions."""
+        """Return whether Kafka has deleted records that a reader needs, which continues at these offsets, by partition.
+
+        For partitions beyond the end of ``next_offsets``, the reader is taken to be at offset 0.
+        """
         return any(offset < first for offset, first in zip_longest(next_offsets, self.first_offsets, fillvalue=0))
 
 

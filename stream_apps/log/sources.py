@@ -1,4 +1,8 @@
-"""Read ranges of offsets again: from a topic, outside of any consumer group, or from the files of ``fluvial archive``."""
+"""Read ranges of offsets again: from a topic, outside of any consumer group, or from the files of ``fluvial archive``.
+
+Rebuilds, audits and erasures use these sources. The archive has copies of a topic's records as Parquet files, which outlast
+Kafka's retention. A range is a first offset and an exclusive end, and ranges are given by partition number.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -114,7 +118,10 @@ class ArchiveSource:
 
 
 def archived_ranges(archive: str, topic: str, log: Log) -> dict[int, tuple[int, int]]:
-    """Return the archived offsets without a gap that lead into the log, for the partitions whose log starts later. Blocking.
+    """Return for each partition the range of archived offsets that lets a reader begin before Kafka's first offset. Blocking.
+
+    A range has no gap, and reaches at least up to the first offset of ``log``. Partitions without such a range are left out, as
+    are those whose archive is of an earlier topic with the same name.
 
     Raises:
         ArchiveError: the archive cannot be read.

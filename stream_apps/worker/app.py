@@ -1,7 +1,12 @@
 """The worker: a Faust app that fetches record batches, processes them, publishes the output and acknowledges them.
 
-`batches/path.py` is that path. `assignment` restores partitions, `hand_over` gives them up, `isolation` runs what is behind or
-slow, `tasks` flush and write checkpoints, and `extensions` add the background work of tables and views.
+`Worker` creates and connects the components that do this work. `BatchScheduler` decides when a batch runs, and `BatchPath` runs
+it. `Assignment` restores partitions from checkpoints, and `HandOver` gives them up. `ViewIsolation` and `CatchUpReader` run the
+tables and views that are slow or behind. `Flusher` writes marks, `CheckpointWriter` writes checkpoints, and extensions add the
+background work of tables and views.
+
+A stage runs the tables and views of one partition. A revision is a version of the deployment that `fluvial apply` has recorded,
+and a `StageFactory` creates the stages of one revision. A gap is a range of needed offsets that Kafka no longer has.
 """
 
 import asyncio
@@ -47,13 +52,14 @@ from fluvial.stream_apps.worker.tasks.topic_guard import CHECK_SECONDS, TopicGua
 
 @dataclass(frozen=True, slots=True)
 class WorkerServices:
-    """What a worker uses apart from its partitions.
+    """The optional parts of a worker, which the process that starts it provides.
 
     Attributes:
-        extensions: each is called once, with the new worker.
+        extensions: functions that create an extension. Each is called once, with the new worker.
         guard: stops the worker if a topic is recreated or gets more partitions.
-        check_stores, check_columns: see `Assignment`.
-        erased: the records to ignore.
+        check_stores: is called before a partition starts without a checkpoint, and raises an error if it must not.
+        check_columns: is called before each assignment of partitions, and raises an error if the worker must not go on.
+        erased: the offsets of the erased records, which the worker ignores.
     """
 
     extensions: Sequence[Callable[["Worker"], WorkerExtension]] = ()
@@ -61,9 +67,9 @@ class WorkerServices:
     check_stores: Callable[[], None] | None = None
     check_columns: Callable[[], None] | None = None
     erased: ErasedOffsets = field(default_factory=dict)
-    #: None if Kafka holds the files.
+    #: Where the files of checkpoints are kept; None if Kafka holds them.
     storage: FileStorage | None = None
-    #: How long unused files stay.
+    #: How long files stay in the storage when no checkpoint needs them any more.
     grace_seconds: float = GRACE_SECONDS
 
 
@@ -80,14 +86,17 @@ class Worker:
         *,
         traces: Tracer = NO_TRACING,
     ) -> None:
-        """Create a worker; it does not connect before the app starts. ``from_available`` are accepted gaps in the log."""
+        """Create a worker; it does not connect before the app starts.
+
+        ``writers`` encode its output. ``from_available`` has the gaps that the operator allows it to skip.
+        """
         settings = factory.settings
         advisor = GapAdvisor(lambda: self.stages)
         gaps = GapPolicy(
             from_available or AcceptedGaps(),
             self._on_skipped,
             advisor.describe_choices,
-            # A service that is told to stop must not start again without them.
+            # A service starts again without the readers of a gap. One that is told to stop must not, so it names none.
             readers=lambda gap: [] if self.app.should_stop else advisor.find_readers(gap),
             can_skip=advisor.can_skip,
         )
@@ -156,7 +165,7 @@ class Worker:
         return self.group_metrics.not_ready_reason() or next(filter(None, reasons), None)
 
     def prepare_bounded_run(self) -> None:
-        """Turn `WorkerContext.is_live` off, before the start."""
+        """Prepare for a run that stops at the end of the log, and flushes by no timer. Call it before the app starts."""
         self.context.is_live = False
         self._choose_fetch_options()
 
@@ -177,7 +186,7 @@ class Worker:
     # --- revisions
 
     async def reload(self, factory: StageFactory, writers: TopicEncoders, guard: TopicGuard | None) -> None:
-        """Continue with other tables and views. Afterwards, those that have ended publish nothing.
+        """Switch to the tables and views of another revision. Afterwards, the removed ones publish nothing.
 
         Raises:
             FluvialError: a stage cannot be restored, or a topic has changed. The worker must then be stopped.
@@ -215,6 +224,7 @@ class Worker:
     # --- rebalances
 
     async def _positions(self, tps: frozenset[TP]) -> Mapping[TP, StartPosition]:
+        """Restore the assigned partitions after a rebalance, and return the offsets at which the consumer continues."""
         await self.publishers.ensure_main()
         await self.publishers.ensure_side()
         if not self.assigned.is_set():
@@ -236,6 +246,7 @@ class Worker:
             await extension.on_assigned()
 
     async def _on_skipped(self, gap: Gap) -> None:
+        """Move a stage past an accepted gap, and write a checkpoint that records this."""
         state = self.context.states[TP(gap.topic, gap.partition)]
         async with state.lock:
             skip_gap(state.stage, gap.lost, gap.first)

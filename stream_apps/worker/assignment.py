@@ -1,4 +1,10 @@
-"""Restore the partitions that a worker is assigned, from their checkpoints."""
+"""Restores the partitions that a worker is assigned, reloads them for a new revision, and drops those that it has lost.
+
+Each partition has a `PartitionState` with a stage, which runs its tables and views. The stage is restored from a snapshot: the
+content of a checkpoint, with one component for each table and view. An added or rebuilt view starts from a seed instead, a first
+checkpoint that `fluvial apply` has stored. A revision is a version of the deployment. The worker's factory creates the stages of
+the present revision, and a stage or checkpoint of an earlier revision is outdated.
+"""
 
 import asyncio
 import logging
@@ -39,7 +45,7 @@ class Assignment:
 
     Attributes:
         check_stores: is called in a thread before a partition starts without a checkpoint, and raises if it must not.
-        check_columns: is called likewise before each assignment.
+        check_columns: is called in a thread before each assignment, and raises if the worker must not go on.
         unused: the assigned partitions without a state, because nothing runs there any more.
     """
 
@@ -48,15 +54,16 @@ class Assignment:
     check_stores: Callable[[], None] | None
     check_columns: Callable[[], None] | None
     unused: set[TP] = field(default_factory=set)
-    # The loads of interrupted updates. Their threads go on, and the next update uses the segments that they download.
+    # The running loads of checkpoints. If a rebalance interrupts `update`, their threads go on, and the next `update` uses the
+    # files that they download.
     _loads: list[asyncio.Future[_Snapshots]] = field(default_factory=list)
-    # These outlast an interrupted update too: converting the private copies of views may take longer than the time between two
-    # rebalances.
+    # The running restores, which outlast an interrupted `update` too. Converting the copies of a table's rows that views of
+    # earlier releases have stored may take longer than the time between two rebalances.
     _restores: dict[TP, asyncio.Task[None]] = field(default_factory=dict)
     _has_checked_other_tables: bool = False
 
     def keep_only(self, tps: frozenset[TP]) -> None:
-        """Drop the partitions that are no longer assigned."""
+        """Drop the partitions that are no longer assigned, or whose topic was created again."""
         self.unused.clear()
         for tp in self._restores.keys() - tps:
             self._restores.pop(tp).cancel()
@@ -110,9 +117,12 @@ class Assignment:
             self._has_checked_other_tables = True
 
     def _check_other_tables(self, own: list[TP]) -> None:
-        """Refuse partitions that were added to any table before this worker started. Its guard notices later ones. Blocking.
+        """Raise an error if any table has got further partitions before this worker started. Blocking.
 
-        A resize moves all tables as of that moment, and would publish the rows of later records again, with other ids.
+        The worker's `TopicGuard` notices partitions that are added later.
+
+        A resize moves all tables as of the moment of that addition, and would publish the rows of later records again,
+        with other ids.
         """
         factory = self.context.factory
         firsts = [TP(topic, 0) for topic, plan in factory.plans.items() if plan.tables and not plan.is_routed]
@@ -129,14 +139,14 @@ class Assignment:
         return await asyncio.shield(self._loads[-1])
 
     async def wait_for_restores(self) -> None:
-        """Return when no partition is being restored, also not for an interrupted `update`."""
+        """Wait until all restores have ended, including those that an interrupted `update` has started."""
         for tp, task in list(self._restores.items()):
             await asyncio.wait([task])
             if self._restores.get(tp) is task:
                 self._restores.pop(tp).result()
 
     def _require_assigned(self, tp: TP, task: asyncio.Task[None] | None, began_at: float) -> None:
-        """End a restore that is of no use any more. Called in its thread."""
+        """Abort a restore if its partition was revoked, or if it delays the worker's stop. Called in the restore's thread."""
         delays_stop = self.context.app.should_stop and self.context.clients.clock() - began_at > SHORT_RESTORE_SECONDS
         if task is not None and (delays_stop or self._restores.get(tp) is not task):
             raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
@@ -167,7 +177,8 @@ class Assignment:
             return
         stage.report_progress = ignore_progress
         is_stored = snapshot is None or snapshot.get("revision", 0) == self.context.factory.deployment.revision
-        # Commands wait until checkpoints show a view at the end of the shuffle topic, and a new one may begin there.
+        # Commands wait until checkpoints show a view at the end of the shuffle topic. A new view may begin at that end, so it
+        # needs a checkpoint even if no record arrives.
         new_views = {view.name for view in stage.plan.views}.difference(snapshot["components"] if snapshot else ())
         is_stored = is_stored and not any(map(stage.rebuilds.first_offset, new_views))
         checkpointed = stage.next_offset if is_stored and not stage.codec.has_outdated_digests else -1
@@ -175,17 +186,18 @@ class Assignment:
             stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.context.clients.clock()
         )
         self.context.states[tp].new_steps = list_new_steps(stage, snapshot)
-        if snapshot is not None:  # commands take an outdated checkpoint for that of an outdated worker
+        # The next checkpoint must not be postponed: commands take an outdated checkpoint for that of an outdated worker.
+        if snapshot is not None:
             self.context.states[tp].postponed_since = float("-inf")
         self.context.metrics.assigned(stage)
 
     async def _restore_stage(
         self, stage: PartitionStage, snapshot: Mapping[str, Any] | None, loaded_seeds: _Seeds
     ) -> Mapping[str, Any] | None:
-        """Return the snapshot that a new stage has got, with the first states that were added."""
+        """Restore a new stage. Return its snapshot, completed by the seeds and table states that ``snapshot`` lacks."""
         tp = TP(stage.plan.topic, stage.partition)
         stage.limit = self.context.pauses.limits.open(*tp)
-        stage.limit.examined_before = 0  # the path of batches can look ahead
+        stage.limit.examined_before = 0  # `BatchPath` can read ahead to judge a batch with invalid records
         ended_names = stage.rebuilds.list_ended_operators(snapshot)
         stage.branches = [branch for branch in stage.branches if branch.step.name not in ended_names]
         factory = self.context.factory
@@ -236,7 +248,7 @@ class Assignment:
                 self.context.metrics.assigned(stage)
 
     def list_outdated(self) -> list[PartitionState]:
-        """Return the partitions whose stages are not of the present factory."""
+        """Return the partitions whose stages are still those of an earlier revision."""
         return [
             one
             for one in self.context.states.values()
@@ -249,7 +261,11 @@ class Assignment:
             self._drop(state.tp)
 
     def _is_of_replaced_topic(self, stage: PartitionStage, snapshot: Mapping[str, Any]) -> bool:
-        """`fluvial apply` deletes such checkpoints, but cannot wait for a worker that is outside its group."""
+        """Return whether a checkpoint is left over from a topic that a rebuild has deleted and created again.
+
+        `fluvial apply` deletes such checkpoints. But a worker outside the consumer group, for which it cannot wait, may write
+        one.
+        """
         topic_ids = {snapshot.get("topic_id"), self._topic_id(TP(stage.plan.topic, stage.partition))}
         is_outdated = snapshot.get("revision", 0) < self.context.factory.deployment.revision
         return (

@@ -1,4 +1,9 @@
-"""The unit in which the operators of a stage advance."""
+"""Defines `Branch`, the progress of one table or view in a partition, and `Graph`, the interface for work that branches share.
+
+A stage runs all branches of a partition. Each branch has its own offset, so one can fall behind without stopping the others. A
+view that fails or is slow is suspended: a snapshot takes the place of its operator, and a lane (another thread) continues it. A
+`Flow` is one batch with the output that it causes. In a task topic, each record is a pack of many records of the table.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -15,19 +20,18 @@ from fluvial.stream_apps.worker.operators.protocol import Flow, Operator
 
 @dataclass(slots=True, eq=False)
 class Branch:
-    """The position of a table or view in a partition, with its operator. Each can fall behind on its own.
+    """The position of a table or view in a partition, with the operator that executes it.
 
     Attributes:
-        step: the table or view.
-        operator: executes the step.
+        step: the plan of the table or view.
         next_offset: the offset after the processed records.
-        records: how many these were.
-        newest_record_ms: Kafka's timestamp of the last one since it was restored.
-        dead_lettered: how many of them were invalid for it.
-        skipped: how many offsets were deleted before it read them.
-        saved: the suspended branch of its last snapshot, to which it goes back if it fails.
-        pause: its failure, until it has got past that.
-        moved: how many of its records are from the logs before a resize.
+        records: the number of processed records.
+        dead_lettered: how many of those records were invalid for this branch.
+        newest_record_ms: Kafka's timestamp of the last processed record; None if there was none since the restore.
+        skipped: how many offsets Kafka had deleted before the branch read them.
+        saved: a suspended copy of the branch as of its last snapshot, to which it goes back if it fails.
+        pause: the failure of the branch, until a retry has got past the failing records.
+        moved: how many of its records are from the topics that it read before a resize.
     """
 
     step: Step
@@ -61,14 +65,14 @@ class Branch:
             self.newest_record_ms = int(records.timestamp[-1])
 
     def save(self, components: Components) -> None:
-        """Keep its present state, which is among some components, for `fall_back`."""
+        """Keep a suspended copy of the branch for `fall_back`. ``components`` has its present state, encoded and by name."""
         if self.step.can_be_isolated and not self.is_suspended:
             if self.pause is not None and self.next_offset >= self.pause.end_offset:
                 self.pause = None
             self.saved = replace(self, operator=SuspendedOperator(self.operator, components), saved=None)
 
     def fall_back(self, pause: Pause | None, records: RecordColumns) -> "Branch":
-        """Return the branch that takes its place after it has failed on some records, as after a crash."""
+        """Return the saved copy that replaces this branch after a failure on ``records``. It repeats work, as after a crash."""
         assert self.saved is not None
         suspended = replace(self.saved, pause=pause)
         if suspended.newest_record_ms is None and len(records):  # or its lag would be unknown
@@ -77,7 +81,7 @@ class Branch:
 
 
 class Graph(ABC):
-    """Computes what several branches have in common, once. Its methods take running branches with one offset."""
+    """Computes what several branches have in common, once. Its methods take running branches that are at the same offset."""
 
     @abstractmethod
     def join(self, branches: Sequence[Branch], report_progress: Callable[[], None]) -> None:
@@ -85,4 +89,4 @@ class Graph(ABC):
 
     @abstractmethod
     def process(self, branches: Sequence[Branch], flows: Mapping[str, Flow], stopwatch: Stopwatch | None) -> None:
-        """Compute a batch, and set `Flow.computed` for each. ``flows`` is by their names."""
+        """Compute a batch, and put each branch's result into `Flow.computed`. ``flows`` has the flow of each branch, by name."""

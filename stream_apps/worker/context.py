@@ -1,4 +1,9 @@
-"""What the components of one worker share."""
+"""The state that the components of one worker share, and the functions with which they start work on a partition.
+
+Each assigned partition has a `PartitionState` with a stage, which runs its tables and views. A revision is a version of the
+deployment, and ``factory`` creates the stages of the present one. ``guard`` notices recreated topics. ``pauses`` has the
+partitions that are paused at a bad range, that is, at too many invalid records. A view is dirty while it has unpublished changes.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Set
@@ -30,7 +35,7 @@ class WorkerContext:
         self.clients = clients = kafka.clients
         self.factory = factory
         self.guard = guard
-        #: These two also have the topics of earlier revisions, whose stages go on during a reload.
+        #: Plans and partition counts by topic. They include topics of earlier revisions, whose stages go on during a reload.
         self.plans = dict(factory.plans)
         self.partitions = dict(factory.partitions)
         self.tasks = BackgroundTasks(app, clients.clock, clients.omitted_tasks)
@@ -45,7 +50,7 @@ class WorkerContext:
         self.is_live = True
         #: Grows while long batches make progress.
         self.slow_progress = 0
-        #: See `Flush.recent_times`.
+        #: By the name of each view with a lag: if its last epoch has one of these times, the timer begins no further epoch.
         self.recent_times: Mapping[str, range] = {}
         #: The names of the views whose changes wait because of a lag.
         self.resting_views: Set[str] = frozenset()
@@ -67,7 +72,7 @@ class WorkerContext:
         return {tp: state.stage for tp, state in self.states.items()}
 
     def list_unpaused_states(self) -> list[PartitionState]:
-        """Return the assigned partitions without a bad range. Nothing should wait for the backlog of the others."""
+        """Return the assigned partitions without a bad range. Nothing should wait for the backlog of a paused one."""
         return [state for tp, state in self.states.items() if self.pauses.find_bad_range(tp) is None]
 
     @property
@@ -76,12 +81,12 @@ class WorkerContext:
         return self.is_live and bool(self.app.flow_control.is_active())
 
     def create_timer_flush(self, *, starts_epochs: bool = True) -> Flush:
-        """Return a request for the marks that are due now."""
+        """Return a request for the marks that are due now. Without ``starts_epochs``, views only continue begun work."""
         clients = self.clients
         return Flush(FlushReason.TIMER, clients.clock(), clients.measures_costs, starts_epochs, self.recent_times)
 
     def needs_refresh(self, stage: PartitionStage) -> bool:
-        """Return whether a stage has a dirty view that is not resting."""
+        """Return whether a stage has a view with unpublished changes that do not wait because of the view's lag."""
         branches = (branch for branch in stage.branches if branch.step.name not in self.resting_views)
         return any(branch.operator.dirty_since_ms is not None for branch in branches)
 

@@ -1,4 +1,7 @@
-"""Encode the output of a stage as records for Kafka."""
+"""Encodes the output of a worker's stage as records for Kafka: alerts, shuffled rows, result rows, marks and dead letters.
+
+`EncodedColumns` has the keys and values of many records as arrays. `EncodedRecords` has single records, which can have headers.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -43,6 +46,7 @@ def encode_output(
 
 
 def _encode_alerts(alerts: Mapping[str, Column], writers: TopicEncoders) -> EncodedColumns | EncodedRecords:
+    """Encode alerts. If they have the column `ALERT_ROW`, its value goes into a header instead of the record's value."""
     keys = record_keys(alerts, ("rule", "key"))
     values = writers.encoders[writers.alerts].encode({name: alerts[name] for name in alerts if name != ALERT_ROW})
     rows = alerts.get(ALERT_ROW)
@@ -56,7 +60,7 @@ def _encode_alerts(alerts: Mapping[str, Column], writers: TopicEncoders) -> Enco
 
 
 def as_deletions(topic: str, keys: Spans, values: Spans) -> EncodedRecords:
-    """Return encoded rows of a result topic as their deletions."""
+    """Return records that delete rows of a view: the encoded rows, with the header that marks a deletion."""
     headers = ((DELETED_HEADER, b"true"),)
     records = [ProducerRecord(key, value, headers) for key, value in zip(keys.tolist(), values.tolist(), strict=True)]
     return EncodedRecords(topic, records)

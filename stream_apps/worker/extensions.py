@@ -1,4 +1,8 @@
-"""What tables and views add to a worker besides their operators: timers, background services, and options of the clients."""
+"""The hooks by which the code of tables and views adds timers, background services and options of the clients to a worker.
+
+The worker knows only this interface, and calls each hook on all of its extensions. A stage runs the tables and views of one
+partition. The flow of batches stops during a rebalance or a stop of the worker.
+"""
 
 from collections.abc import Iterable, Set
 from typing import NamedTuple
@@ -13,7 +17,7 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 
 
 class PublisherLimits(NamedTuple):
-    """The options of the publisher of results; see `Publisher`."""
+    """The options of the publisher of results: how long it collects records, and how many may be unacknowledged."""
 
     linger_ms: int
     max_in_flight: int
@@ -34,10 +38,13 @@ class WorkerExtension:
         return 0.0
 
     def on_batch(self, state: PartitionState) -> None:
-        """Note that a partition has processed a batch. Its output is among the unfinished tasks."""
+        """Note that a partition has processed a batch. Kafka may not have acknowledged the output yet."""
 
     def list_marks_for_packs(self, topic: str, tasks: Set[int]) -> list[ProducerRecord]:
-        """Return the marks that a router should send behind its live packs for some partitions of a task topic."""
+        """Return the marks that a router should send right after its packs of live records.
+
+        ``topic`` is the task topic into which the router copies a table's records, and ``tasks`` are partitions of that topic.
+        """
         del topic, tasks
         return []
 
@@ -48,7 +55,7 @@ class WorkerExtension:
         """Note that a partition has passed over deleted records."""
 
     def list_open_transactions(self) -> dict[PartitionId, int]:
-        """Return the first offsets of the open transactions that hold back what it reads of tables."""
+        """Return by partition the first offset of a producer's open transaction, which hides the later records of a table."""
         return {}
 
     def adjust_publisher(self, limits: PublisherLimits) -> PublisherLimits:

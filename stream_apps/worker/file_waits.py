@@ -1,4 +1,8 @@
-"""How a thread waits for a stored file. A batch cannot go on without it, because its output must follow from the log alone."""
+"""Lets the code of tables and views fetch a stored file, and wait during an outage of the storage if it runs in a worker.
+
+A batch cannot go on without the file, because its output must follow from the log alone. A worker installs a `FileWaiter` for its
+thread with `use_waiter`, and `fetch_file` and `report_progress` find it in a context variable.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,10 +14,10 @@ from fluvial.stream_apps.worker.isolation.stopwatch import filling_cache
 
 
 class FileWaiter(Protocol):
-    """Both methods raise if the work is of no use any more."""
+    """Fetches files for a thread. Both methods raise an error if its work is no longer needed, as after a rebalance."""
 
     def fetch(self, file: StoredFile) -> bytes:
-        """Like `StoredFile.fetch`, but outlast an outage."""
+        """Return the content of a file, and retry while the storage is unavailable."""
 
     def report_progress(self) -> None:
         """Note that the work is slow, but not stalled."""
@@ -34,7 +38,7 @@ def use_waiter(waiter: FileWaiter) -> Iterator[None]:
 
 @filling_cache()
 def fetch_file(file: StoredFile) -> bytes:
-    """Return the content of a file; see `StoredFile.fetch`."""
+    """Return the content of a file, through the thread's waiter if it has one. The time does not make a view count as slow."""
     waiter = _waiter.get()
     return file.fetch() if waiter is None else waiter.fetch(file)
 

@@ -1,7 +1,8 @@
-"""Where tables begin that are added without `fluvial apply`, after Kafka has deleted records.
+"""Records the offsets at which a table begins if it is added without `fluvial apply`, possibly after Kafka has deleted records.
 
-A step without a state needs the log from its first offset, which is 0 unless a rebuild or this module has recorded another.
-The record is written before the step publishes or stores anything. So one that has lost its state is never taken for a new one.
+A table or view without a state needs the log from its first offset, which is 0 unless a rebuild or this module has recorded
+another. A worker writes that offset to a control topic before the table publishes or stores anything. So a table that has lost
+its state is never taken for a new one, which could begin wherever the log now starts.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -12,13 +13,16 @@ from fluvial.base.transport.deployment import DeploymentRecord, open_worker_reco
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.plans import TopicPlan
 
-# By owner, topic and partition.
+# By the name of the table or view, then by topic, and then by partition.
 FirstOffsets = Mapping[str, Mapping[str, Sequence[int]]]
 
 
 @dataclass(frozen=True, slots=True)
 class TableLogs:
-    """What a worker asks about the topic of a table without a state: a partition's first offset, and its schemas. Blocking."""
+    """The blocking functions by which a worker examines the topic of a table that has no state.
+
+    ``read_start`` returns the first offset of a partition, and ``list_schema_ids`` the ids of a topic's schemas.
+    """
 
     read_start: Callable[[str, int], int] = lambda topic, partition: 0
     list_schema_ids: Callable[[str], tuple[int, ...] | None] = lambda topic: None
@@ -27,7 +31,7 @@ class TableLogs:
 def settle_table_offsets(
     settings: Settings, plans: Mapping[str, TopicPlan], deployment: DeploymentRecord
 ) -> FirstOffsets:
-    """Return the first offsets of the tables of some plans, after recording those of the new ones. Blocking.
+    """Return the first offsets of the tables of some plans, after recording the offsets of new tables. Blocking.
 
     Raises:
         TransportError: Kafka does not answer, or does not accept the record.
@@ -41,9 +45,10 @@ def settle_table_offsets(
 def read_table_offsets(
     settings: Settings, plans: Mapping[str, TopicPlan], deployment: DeploymentRecord
 ) -> tuple[FirstOffsets, dict[str, list[int]]]:
-    """Return what `settle_table_offsets` would return, and what it would record.
+    """Return the first offsets of the tables of some plans, and the control records that are still missing, by key.
 
-    A table publishes nothing that would show that it has run. So it is also recorded if its log is whole.
+    Nothing is written. A table publishes nothing that would show that it has run, so it needs a record even if its log starts at
+    offset 0.
     """
     topics = {step.name: topic for topic, plan in plans.items() for step in plan.tables}
     if not topics:

@@ -1,4 +1,8 @@
-"""What an operator can do when Kafka has deleted records that a worker has not processed."""
+"""Tells a worker who is affected by a gap and whether it can be skipped, and words the advice for the operator.
+
+A gap means that Kafka does not have the offset that a partition needs next. Either records were deleted unread (`Gap.lost`), or
+the log ends before that offset. A stage runs one partition, with a branch for each of its tables and views.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,26 +16,29 @@ from fluvial.stream_apps.worker.stage import Branch, PartitionStage
 
 @dataclass(frozen=True, slots=True)
 class GapAdvisor:
-    """Explains the gaps in a worker's partitions. ``stages`` returns the assigned ones."""
+    """Explains the gaps in a worker's partitions. ``stages`` returns the stages of the assigned partitions."""
 
     stages: Callable[[], Mapping[TP, PartitionStage]]
 
     def find_readers(self, gap: Gap) -> list[str]:
-        """Return the names of the steps that need deleted records."""
+        """Return the names of the tables and views that need deleted records."""
         return [branch.step.name for _, branch in self._find_branches(gap)]
 
     def can_skip(self, gap: Gap) -> bool:
-        """Return whether these steps could continue after the gap."""
+        """Return whether all tables and views that need the deleted records could continue without them."""
         return all(_can_skip(stage, branch) for stage, branch in self._find_branches(gap))
 
     def describe_choices(self, gaps: Sequence[Gap]) -> str:
-        """Return the next step."""
+        """Return the advice for the error message about some gaps."""
         if not all(gap.lost for gap in gaps):
             return f"new rows would lose against those from the longer log: {APPLY_HINT}"
         return ". ".join([GAP_HINT, *self._describe_missing_states(gaps)])
 
     def _describe_missing_states(self, gaps: Sequence[Gap]) -> Iterator[str]:
-        """A plan only reads the manifests of checkpoints, so it does not see that the rest is damaged."""
+        """Yield the advice to rebuild the tables and views that have processed nothing, and may have lost their state.
+
+        `fluvial plan` only reads the manifests of checkpoints, so it does not see that the rest is damaged.
+        """
         branches = (found for gap in gaps for found in self._find_branches(gap))
         owners = {branch.step.name for _, branch in branches if not branch.records}
         if names := ",".join(sorted(owners)):
@@ -47,7 +54,11 @@ def _is_routed_table(stage: PartitionStage, branch: Branch) -> bool:
 
 
 def _can_skip(stage: PartitionStage, branch: Branch) -> bool:
-    """After a gap of its own, a view would send other rows than the views that send under the same names."""
+    """Return whether a table or view can continue after a gap.
+
+    Views that share work send shuffled rows in each other's names. Such a view cannot skip records on its own copy of the table,
+    because it would then send other rows than the rest of them.
+    """
     if _is_routed_table(stage, branch):  # `fluvial apply` routes the records again
         return False
     operator = branch.operator

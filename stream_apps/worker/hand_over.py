@@ -1,9 +1,9 @@
-"""Hand over partitions, at a rebalance or a stop: finish the batches that have begun, and write checkpoints.
+"""Hands over a worker's partitions at a rebalance or a stop: finishes the batches that have begun, and writes checkpoints.
 
-The whole group waits for a hand-over, but it only saves work: the next owner can continue from any checkpoint. And one batch
-can take very long, since a restored view repeats every refresh since its checkpoint. So at its time limit, a hand-over lets the
-group go on. What has begun is not cancelled, which would release a stage that a thread still uses. It ends in the background, as
-harmless as the work of a zombie. Only work that makes no progress ends the worker.
+The whole consumer group waits for a hand-over, but it only saves work: the next owner can continue from any checkpoint. And one
+batch can take very long, since a restored view repeats every refresh since its checkpoint. So at its time limit, a hand-over lets
+the group go on. Running batches are not cancelled, because that would release the lock of a partition that a thread still uses.
+They end in the background, which is harmless, because output may be repeated. Only work that makes no progress stops the worker.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ class HandOver(AbstractAsyncContextManager["HandOver"]):
         self._checkpoints = checkpoints
         self._stop_reading = stop_reading
         self._stall_seconds = context.factory.settings.stall_seconds
-        # Its own tasks, and those that it has left running.
+        # The tasks of hand-overs, and those of the batches that were still running at a time limit.
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aexit__(self, *_: object) -> None:
@@ -76,14 +76,14 @@ class HandOver(AbstractAsyncContextManager["HandOver"]):
                 task.add_done_callback(self._tasks.discard)
 
     async def resume(self, states: Sequence[PartitionState]) -> None:
-        """Let partitions that are assigned again take batches, when their earlier ones have ended and their offsets are known."""
+        """Let partitions that are assigned again take batches. First wait for their earlier batches, which move the offsets."""
         while tasks := _list_tasks([state for state in states if state.is_revoked]):
             await asyncio.wait(tasks)  # `_watch` limits this wait
         for state in states:
             state.is_revoked = False
 
     async def _write_checkpoints(self, states: Sequence[PartitionState], deadline: float) -> None:
-        """Write the checkpoints of idle partitions first, so that a slow one costs only its own."""
+        """Write the checkpoints of idle partitions first, so that a slow partition delays only its own checkpoint."""
         loop = asyncio.get_running_loop()
         remaining = list(states)
         while remaining and loop.time() < deadline:

@@ -1,4 +1,9 @@
-"""The metrics of a worker process. They are updated per batch and per checkpoint, never per event."""
+"""The metrics of a worker process. They are updated per batch and per checkpoint, never per event.
+
+A stage runs the tables and views of one partition. Its ledger counts, for each of them, how many records had each outcome. After
+a batch, the counters grow by the difference from the stage's previous status. Gauges are combined over all partitions when
+Prometheus collects them.
+"""
 
 import threading
 import time
@@ -25,7 +30,7 @@ OUTCOMES = {
 }
 # Of these gauges, the worst partition counts. The others are added up.
 MAXIMA = (metrics.CHECKPOINT_AGE, metrics.VIEW_LAG)
-# These are reported even without a sample.
+# The following counters and gauges are reported even without a sample.
 TOPIC_COUNTERS = (metrics.RECORDS, metrics.CHECKPOINTS, metrics.CHECKPOINT_FAILURES, metrics.CHECKPOINT_BYTES)
 COUNTERS = (
     *TOPIC_COUNTERS,
@@ -70,12 +75,13 @@ class WorkerMetrics:
 
     wall: Callable[[], float] = time.time
     clock: Callable[[], float] = time.monotonic
-    #: Each returns further metrics.
+    #: Functions that return the metrics of the worker's extensions.
     collectors: list[Callable[[], Iterable[MetricFamily]]] = field(default_factory=list)
     batch_records: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_BATCH_RECORDS))
     batch_seconds: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_BATCH_SECONDS))
     publish_seconds: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_PUBLISH_SECONDS))
     checkpoint_stall: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.CHECKPOINT_STALL))
+    #: The number of batches that are being processed or published.
     unfinished: int = 0
     _counters: dict[MetricSpec, LabelledCounter] = field(
         default_factory=lambda: {metric: LabelledCounter(metric) for metric in COUNTERS}
@@ -209,7 +215,7 @@ def _list_isolation_gauges(stage: PartitionStage) -> Iterator[tuple[MetricSpec, 
 
 
 def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
-    """Return for each view the time from which its dirty or unread records are overdue; None if it has none."""
+    """Return for each view since when its unpublished or unread records are overdue, in epoch ms; None if it has none."""
     times = {}
     live_offset = stage.live_offset
     for branch in stage.branches:

@@ -1,6 +1,8 @@
-"""Refuse a view that was edited to read other topics, without `fluvial apply`.
+"""Makes a worker refuse a view that was edited to read other topics, without `fluvial apply`.
 
-A stage compares declarations with its own checkpoint, in which such a step looks new. Its rows would mix with the stored ones.
+Each partition only compares the declarations with its own checkpoint. In the new topics, the view would look like a new one, and
+its rows would mix with the stored ones. So this check looks at the checkpoints of all topics. A manifest is the summary of a
+checkpoint, with a component for each table and view (step).
 """
 
 from collections import defaultdict
@@ -16,7 +18,7 @@ from fluvial.stream_apps.plan.plans import TopicPlan
 def require_same_sources(
     plans: Mapping[str, TopicPlan], deployment: DeploymentRecord, manifests: Mapping[StateId, Manifest]
 ) -> None:
-    """Raise a `CheckpointError` if all states of a step's generation are in topics that it does not read."""
+    """Raise a `CheckpointError` if a step has states of its present generation, but only in topics that it does not read."""
     names = {step.name for plan in plans.values() for step in plan.steps}
     sources = {(step.name, topic) for topic, plan in plans.items() for step in plan.steps}
     places_by_step = defaultdict(list)

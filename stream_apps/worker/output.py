@@ -1,4 +1,7 @@
-"""Publishes the encoded output of stages. It needs no worker, so that commands do without Faust."""
+"""Publishes the encoded output of tables and views to Kafka.
+
+Workers use it, and so do commands that run views themselves. It is apart from the worker, so that these need not import Faust.
+"""
 
 from collections.abc import Sequence
 

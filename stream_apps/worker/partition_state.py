@@ -1,4 +1,4 @@
-"""What a worker keeps of each assigned partition."""
+"""What a worker keeps for each assigned partition: its stage, which runs the tables and views, and its locks, tasks and queue."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -14,7 +14,18 @@ from fluvial.stream_apps.worker.stage import PartitionStage
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class PartitionState:
-    """The stage of an assigned partition: running tasks, unacknowledged output, and the offset of its last checkpoint."""
+    """An assigned partition, as the worker's scheduler, checkpoint writer and hand-over share it.
+
+    Attributes:
+        topic_id: Kafka's id of the topic, which changes if the topic is created again.
+        lock: is held while anything processes records with the stage, or copies its state.
+        working: the tasks that use the stage, or wait for it.
+        unfinished: the tasks that wait until Kafka has acknowledged output.
+        checkpointing: is held while a checkpoint is taken and sent.
+        checkpointed: the offset up to which the last checkpoint covers the log; -1 forces a new checkpoint.
+        checkpointed_erasures: how many erasures had changed the stage at that checkpoint.
+        flushed_at: when the timer last asked the views for their marks, on the monotonic clock.
+    """
 
     stage: PartitionStage
     topic_id: str
@@ -29,15 +40,15 @@ class PartitionState:
     # Since when its regular checkpoint waits for the end of a backlog.
     postponed_since: float | None = None
     flushed_at: float = 0.0
-    # The state is ahead of the published output: it must not be checkpointed.
+    # True after a failed batch. The state may be ahead of the published output, so it must not be checkpointed.
     broken: bool = False
     # Until it is assigned again, batches that have not begun are dropped: its next owner reads them again.
     is_revoked: bool = False
-    # The number of the last seal at which it has stopped.
+    # The number of the last seal (the mark of a resize) at which the partition has stopped; 0 if there was none.
     seal: int = 0
     # The newest batches, if their processing has not started. They are processed together.
     waiting: list[FetchedBatch] = field(default_factory=list)
-    # Set when these should not wait for further ones.
+    # Set when the waiting batches should start instead of waiting for further ones.
     waiting_is_due: asyncio.Event = field(default_factory=asyncio.Event)
     # Keeps batches in order while they wait without `lock`.
     queue: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -51,17 +62,17 @@ class PartitionState:
 
     @property
     def has_new_erasures(self) -> bool:
-        """Whether its last checkpoint may have an erased id."""
+        """Whether an erasure has changed the stage since the last checkpoint, which may therefore contain erased data."""
         return _count_erasures(self.stage) != self.checkpointed_erasures
 
     def replace_stage(self, stage: PartitionStage) -> None:
-        """Continue with a stage that was restored from the present one. The caller holds both locks."""
+        """Continue with a stage that was restored from the present one. The caller holds `lock` and `checkpointing`."""
         self.checkpointed_erasures += _count_erasures(stage) - _count_erasures(self.stage)
         self.checkpointed = -1
         self.stage = stage
 
     def can_join(self, batch: FetchedBatch, most_bytes: int) -> bool:
-        """Return whether a batch may be added to the waiting ones. Those of a backlog are as large as they should be."""
+        """Return whether a batch may be added to the waiting ones. Batches of a backlog are not joined: they are large enough."""
         return can_join(self.waiting, batch, most_bytes) and self.waiting[-1].log_end <= batch.first_offset
 
 

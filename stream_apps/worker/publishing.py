@@ -1,4 +1,8 @@
-"""The publishers of a worker."""
+"""The two Kafka publishers of a worker: the main one for the output of tables and views, and a side one for checkpoints.
+
+They are separate so that a failed checkpoint does not stop the results. A `Delivery` completes when Kafka has acknowledged the
+records of one call.
+"""
 
 from collections.abc import AsyncIterator, Sequence, Set
 from contextlib import asynccontextmanager
@@ -46,7 +50,7 @@ class Publishers:
         return self._main
 
     async def ensure_side(self) -> Publisher:
-        """Return the publisher of checkpoints and the like. Their failure must not stop that of the results."""
+        """Return the publisher of checkpoints and the like. Its failures must not stop the publisher of results."""
         if self._side is None:
             context = self._context
             # The end of a bounded run waits for several round trips of each checkpoint.
@@ -62,7 +66,7 @@ class Publishers:
     async def publish(
         self, output: Sequence[EncodedColumns | EncodedRecords], span: TraceSpan | None = None
     ) -> list[Delivery]:
-        """Publish results; see `publish_output`."""
+        """Hand output to the main publisher, and return its deliveries. ``span`` is the trace that the records continue."""
         return await publish_output(output, await self.ensure_main(), span)
 
     async def publish_and_wait(self, output: Sequence[EncodedColumns | EncodedRecords]) -> None:
@@ -73,7 +77,7 @@ class Publishers:
         await wait_for_deliveries(deliveries)
 
     async def end_revision(self, unused_topics: Set[str]) -> None:
-        """Wait for the results of the previous revision, and forget the topics that get no more."""
+        """After a switch to other tables and views, wait for the earlier results, and forget the topics that get no more."""
         if self._main is not None:
             await self._main.flush()
             if unused_topics:

@@ -1,4 +1,13 @@
-"""What rebuilds mean for the stage of one partition: generations, and the records to skip."""
+"""Applies the rebuilds that `fluvial apply` has recorded to the stage that runs one partition in a worker.
+
+A rebuild computes a table or view again, in a higher generation. `StageRebuilds` tells the stage which states of a checkpoint are
+still valid, where a table or view without a state begins, and which erased records each must skip. The functions answer similar
+questions about a whole deployment or checkpoint.
+
+A snapshot is the content of a checkpoint. It has a component with the state of each operator, that is, of each table and view. A
+seed is the first checkpoint of a rebuild, which `fluvial apply` stores. While a view is rebuilt, its replaced version keeps
+running under a prefixed name. In a routed topic, each record is a pack of records from the table's own topic, the origin.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -36,7 +45,7 @@ def list_needed_seeds(deployment: DeploymentRecord, topic: str) -> set[str]:
 
 
 def select_sql_components(snapshot: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the states of the tables and views in a checkpoint. Those of earlier releases may have further ones."""
+    """Return the states of the tables and views in a checkpoint. Checkpoints of earlier releases may have other states too."""
     descriptions = snapshot.get("declared", {})
     return {
         name: component
@@ -77,7 +86,7 @@ class _Seed:
 
 
 class StageRebuilds:
-    """The rebuilds of the operators of one partition. ``skipped_by_views`` has the erased records that each ignores."""
+    """The rebuilds of the operators of one partition. ``skipped_by_views`` has the erased records to ignore, by name."""
 
     def __init__(
         self,
@@ -114,7 +123,7 @@ class StageRebuilds:
                 self._seeded.setdefault(step.name, _Seed(self._rereading[step.source], table.is_unfinished))
             own = self._rereading.get(step.name)
             if own is not None and own.seed and step.source in self._skipped_by_views:
-                # Its first rows are the table's. Like the table, it removes erased ones when it reads their mark.
+                # A seeded view begins with its table's rows. Like the table, it removes erased rows at the erasure's mark.
                 self._skipped_by_views[step.name] = self._skipped_by_views[step.source]
         self._seeded = {owner: one for owner, one in self._seeded.items() if not owner.startswith(REPLACED_VIEW_PREFIX)}
         self._first_offsets = {
@@ -137,7 +146,7 @@ class StageRebuilds:
         """Return the states in a checkpoint, except those that a rebuild has replaced.
 
         Raises:
-            CheckpointError: one is of a rebuild that the record lacks, so new rows would lose against the table's.
+            CheckpointError: a state has a higher generation than the deployment, so new rows would lose against the stored ones.
         """
         components: dict[str, Mapping[str, Any]] = {}
         for name, component in attach_sources(snapshot["components"]).items():
@@ -170,14 +179,14 @@ class StageRebuilds:
         return sorted({seed.name for seed in seeds if seed.is_unfinished})
 
     def list_ended_operators(self, snapshot: Mapping[str, Any] | None) -> set[str]:
-        """Return the replaced versions of views of which a checkpoint has no state."""
+        """Return the replaced versions of views that must not run, because the checkpoint has no state for them."""
         names = {name for name in self._names if name.startswith(REPLACED_VIEW_PREFIX)}
         return names.difference(self.current_components(snapshot) if snapshot and names else ())
 
     def with_seeds(
         self, snapshot: Mapping[str, Any] | None, seeds: Sequence[Mapping[str, Any]]
     ) -> Mapping[str, Any] | None:
-        """Return a checkpoint with the states of seeds that it lacks.
+        """Return a checkpoint to which the states that it lacks are added from ``seeds``.
 
         Raises:
             MissingOffsetsError: a view or table would start without its first rows.
@@ -196,14 +205,20 @@ class StageRebuilds:
         return {owner: seed for owner, seed in self._seeded.items() if owner not in stored}
 
     def read_events_of(self, view: str, others: Iterable[tuple[str, int]]) -> None:
-        """Let a view read the erased records that some generations of other views read. The erasure's mark removes them."""
+        """Let a view skip only those erased records that the views in ``others`` skip too, as it sends rows in their names.
+
+        ``others`` has names and generations. The erasure's mark later removes the erased records that the view reads.
+        """
         skipped = self._skipped_by_views
         for other, generation in others:
             if other in skipped and generation == self.generation(other):
                 skipped[view] = np.intersect1d(skipped[view], skipped[other])
 
     def skip_same_events(self, table: str, view: str, first_offset: int, origin_offsets: Sequence[int] = ()) -> bool:
-        """Return whether a table and a view ignore the same erased records from an offset on, or from some origin offsets."""
+        """Return whether a table and a view skip the same erased records from ``first_offset`` on.
+
+        In a routed topic, the comparison begins at ``origin_offsets`` instead: an offset for each partition of the origin.
+        """
         of_table = self._skipped_by_views[table]
         of_view = self._skipped_by_views[view]
         if self._is_routed:

@@ -1,7 +1,8 @@
-"""A *seal* is a mark at which the workers of one group stop reading a partition, because a resize takes over its state.
+"""Finds seals in fetched records. A *seal* is a mark at which the workers of one group stop reading a partition for a resize.
 
-No worker processes a batch that has one, so it also fences workers that have lost their partitions without noticing. Checkpoints
-and commits stay before it. Therefore a resize is undone by lifting its seals, in the record of the deployment.
+`fluvial apply` writes the seals, and then takes over the state of the partitions. No worker processes a batch that has a seal, so
+it also fences workers that have lost their partitions without noticing. Checkpoints and commits stay before the seal. Therefore a
+resize is undone by lifting its seals: the record of the deployment names the number up to which workers ignore them.
 """
 
 from typing import NamedTuple
@@ -36,7 +37,7 @@ class SealedError(CheckpointError):
 
 
 def find_seal(records: RecordColumns, group: str, lifted_seal: int) -> Seal | None:
-    """Return the first seal of a worker group that is in force."""
+    """Return the first seal of a worker group whose number is above ``lifted_seal``; None if the records have none."""
     numbers = null_value_longs(records, SEAL_HEADER + group)
     [rows] = (numbers.valid & (numbers.values > lifted_seal)).nonzero()
     return Seal(int(numbers.values[rows[0]]), int(records.offset[rows[0]])) if len(rows) else None

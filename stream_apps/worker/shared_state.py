@@ -1,7 +1,8 @@
-"""State that several operators need, and a checkpoint has once: that of a `Step.source`.
+"""Restores state that several operators need, but that a checkpoint stores only once: that of a table which views read.
 
-The source and its reader may part after a restore, because one is left out or rebuilt. So the reader first gets the source's
-arrays as its own, and gives them up again if the source continues from the same ones.
+A checkpoint has a component for each table and view, whose state is a set of named arrays. The component of a view (the reader)
+may just name that of its table (the source). But the two may go separate ways after a restore, because one is left out or
+rebuilt. So the reader first gets the source's arrays as its own, and gives them up again if the source continues from equal ones.
 """
 
 from collections.abc import Mapping
@@ -12,16 +13,19 @@ import numpy as np
 from fluvial.stream_apps.checkpoints.snapshots import with_prefix
 from fluvial.stream_apps.worker.left_out import Components
 
-# In a component: the name of the one whose state it shares.
+# A key in a reader's component. The value is the name of the source whose state it shares.
 SHARES = "shares"
 # The prefix of the source's arrays among those of a reader.
 SOURCE = "source"
-# In a component that has the source's arrays as its own: the ``history`` that describes them.
+# A key in a component that has the source's arrays as its own. The value is the ``history`` of the source's component.
 SOURCE_HISTORY = "source_history"
 
 
 def attach_sources(components: Components) -> Components:
-    """Return components of which none depends on another. No array is copied."""
+    """Return the components, with the arrays of each source added to its readers, so that none depends on another.
+
+    The arrays are referenced, not copied.
+    """
     independent = {name: dict(component) for name, component in components.items()}
     for component in independent.values():
         if source := component.pop(SHARES, None):

@@ -1,4 +1,9 @@
-"""Lets a large batch use a second thread of the worker, as long as no other partition needs that."""
+"""Lets a large batch use a second thread of the worker, as long as no other partition needs that.
+
+The worker offers its pool with `offer_threads` while it processes such a batch. The code of tables and views calls `run_jobs` or
+`run_both`, which find that pool in a context variable, and run all jobs in the calling thread if there is none. The helper is the
+task in the pool that takes jobs from the same queue as the calling thread.
+"""
 
 import threading
 import time
@@ -68,7 +73,7 @@ def run_jobs[Result](jobs: Sequence[Callable[[], Result]]) -> list[Result]:
 
 
 def run_both[Result, Other](first: Callable[[], Result], second: Callable[[], Other]) -> tuple[Result, Other]:
-    """Like `run_jobs`, for two jobs with different kinds of results."""
+    """Run two independent jobs, in two threads if a spare one is free, and return both results."""
     jobs: list[Callable[[], Any]] = [first, second]
     first_result, second_result = run_jobs(jobs)
     return first_result, second_result

@@ -1,4 +1,13 @@
-"""Process the records of one partition of a source topic: validate them, and pass them through the operators."""
+"""The stage, which processes one partition in a worker: it validates records, and passes them through its tables and views.
+
+Each table and view has a branch, with an operator and its own offset. The live offset is where the worker's consumer continues. A
+view that fails or is slow is suspended: its branch is only a snapshot, which a lane continues in another thread. Views at the
+same offset join, which means that the stage's graph computes their common work once. The stage also counts what has happened to
+each record (the ledger), and takes and restores the snapshots that become checkpoints.
+
+In a task topic, each record is a pack of many records of a table, and a slot is the position of one of these. Marks are counted
+as ticks. A `Flow` is one batch on its way through one branch.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -45,7 +54,7 @@ class PartitionStage:
     """Runs the tables and views of one partition of a source topic, each as a `Branch`. Not thread-safe.
 
     Branches that were added later, or left out for a while, are behind the others. They get their records through
-    `catch_up`, so that `process` can continue with the live ones meanwhile. For suspended branches, see `isolation`.
+    `catch_up`, so that `process` can continue with the live ones meanwhile. Suspended branches get no records here.
     """
 
     def __init__(
@@ -65,7 +74,9 @@ class PartitionStage:
     ) -> None:
         """Create a stage with an empty state, unless it gets ``branches``.
 
-        It may take parts of a ``previous`` stage. It must then `restore` the present state of that, which must not run again.
+        ``limit`` refuses batches with too many invalid records. An event whose time is more than ``max_ahead_ms`` after its
+        broker timestamp is invalid. In a reload, the new operators may take over parts of the ``previous`` stage. The caller must
+        then `restore` the present state of that stage, which must not run again.
         """
         self.plan = plan
         self.partition = partition
@@ -95,7 +106,7 @@ class PartitionStage:
         #: Whether `join_views` is due even without a batch, as for a view that was suspended in the checkpoint.
         self.has_restored_copies = False
         self.report_progress: Callable[[], None] = ignore_progress
-        #: With one, a view that fails or is interrupted is suspended, and the others go on.
+        #: If there is a stopwatch, a view that fails or is interrupted is suspended, and the others go on.
         self.stopwatch: Stopwatch | None = None
         # The live offset, in case all branches are suspended.
         self._read_offset = 0
@@ -110,7 +121,7 @@ class PartitionStage:
         return [branch.operator for branch in self.branches if isinstance(branch.operator, kind)]
 
     def new_branch(self, step: Step, predecessor: Operator | None = None) -> Branch:
-        """Return a branch with an empty state; but see `OperatorContext.predecessor`."""
+        """Return a branch with an empty state. In a reload, ``predecessor`` is the operator whose state it is about to get."""
         context = replace(self._context, generation=self.rebuilds.generation(step.name), predecessor=predecessor)
         return Branch(step, build_operator(step, context), self.rebuilds.first_offset(step.name))
 
@@ -151,7 +162,7 @@ class PartitionStage:
 
     @property
     def catch_up_offset(self) -> int:
-        """Like `next_offset`, without the suspended branches."""
+        """The offset before which all branches that are not suspended have processed everything."""
         return min(
             (branch.next_offset for branch in self.branches if not branch.is_suspended), default=self.live_offset
         )
@@ -253,7 +264,7 @@ class PartitionStage:
         return CheckedRecords(packed.records, [error for error in unpacked.errors if error.row >= first_row], packed)
 
     def catch_up(self, records: RecordColumns, log_end: int = 0) -> StageOutput:
-        """Process the records from `catch_up_offset` on with the branches that are behind; see `process`."""
+        """Process the records from `catch_up_offset` on with the branches that are behind, up to the live offset."""
         return self.advance(before_offset(records, self.live_offset), log_end)
 
     def advance(self, records: RecordColumns, log_end: int) -> StageOutput:
@@ -264,7 +275,7 @@ class PartitionStage:
         return output
 
     def _run(self, branches: Sequence[Branch], whole: Flow) -> list[I64]:
-        """Pass each running branch the records that it has not processed yet. Return the `Flow.slots` of all."""
+        """Pass each running branch the records that it has not processed yet. Return the slots that the tables have taken."""
         records = whole.records
         branches = [one for one in branches if one.next_offset < records.next_offset and not one.is_suspended]
         self.join_views()
@@ -288,7 +299,7 @@ class PartitionStage:
         return [slots for flow in flows.values() for slots in flow.slots]
 
     def _run_branch(self, branch: Branch, flow: Flow) -> list[Rejection]:
-        """Return the events that it rejects. With a stopwatch, a view that fails or is interrupted is suspended."""
+        """Run a branch, and return the events that it rejects. With a stopwatch, a failing or interrupted view is suspended."""
         try:
             branch.process(flow)
             return flow.rejections
@@ -442,13 +453,13 @@ class PartitionStage:
             self.usage.restore(snapshot[USAGE])
         missing = self.codec.restore(self.branches, snapshot, self.report_progress)
         self.has_restored_copies = any(branch.step.source and not branch.operator.shares for branch in self.branches)
-        if not self.has_restored_copies:  # comparing these reads files, which a rebalance must not wait for
+        if not self.has_restored_copies:  # comparing copies reads files, which a rebalance must not wait for
             self.join_views()
         return missing
 
 
 def _group_by_offset(branches: Iterable[Branch]) -> dict[int, list[Branch]]:
-    """Return the running ones among some branches."""
+    """Return the branches that are not suspended, grouped by their next offset."""
     groups = defaultdict[int, list[Branch]](list)
     for branch in branches:
         if not branch.is_suspended:

@@ -1,4 +1,7 @@
-"""Create the stages of a worker's partitions."""
+"""Creates the stages of a worker. A stage runs the tables and views of one partition.
+
+A factory belongs to one revision of the deployment. When `fluvial apply` changes tables or views, the worker gets a new factory.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -20,13 +23,14 @@ class StageFactory:
     """Creates the stages of one worker, and holds what they have in common.
 
     Attributes:
-        plans: by topic.
-        decoders: by topic.
+        plans: the tables and views to run, by topic.
+        decoders: the decoder of each topic's records.
         partitions: the partition counts of the source, shuffle and checkpoint topics.
         deployment: the recorded rebuilds.
         skipped_by_views: the erased records that each view ignores.
         first_offsets: where tables and views without a state or a rebuild start.
-        passed: the bad ranges that the limit of dead letters ignores.
+        table_logs: the functions that examine the topic of a table without a state.
+        passed: the ranges of invalid records that an operator has accepted, so that they do not pause their partition.
     """
 
     settings: WorkerSettings
@@ -50,7 +54,7 @@ class StageFactory:
         )
 
     def new_stage(self, topic: str, partition: int, previous: PartitionStage | None = None) -> PartitionStage:
-        """Return a stage with an empty state; for ``previous``, see `PartitionStage`."""
+        """Return a stage with an empty state. In a reload, ``previous`` is the stage whose state it is about to get."""
         plan = self.plans[topic]
         ratio, run = self.settings.dead_letter_ratio, self.settings.dead_letter_run
         return PartitionStage(

@@ -1,4 +1,9 @@
-"""Turns the branches of a stage into the components of a checkpoint, and back."""
+"""Turns the branches of a stage into the components of a checkpoint, and back.
+
+A stage runs one partition, with a branch for each table and view (a step). A branch's component has its offset, its counts, its
+state as named arrays, and the fingerprint of its declaration, by which a restore detects an edit. The source of a view is the
+table that it reads. A view that shares the state of its source stores no copy of that state.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -20,7 +25,7 @@ class BranchCodec:
 
     Attributes:
         left_out: the restored components of steps that this worker does not run.
-        declarations: the `Step.describe` of these.
+        declarations: the stored descriptions of those steps, which later checkpoints keep too.
         has_outdated_digests: whether a restored component has an earlier form of its digest, which the next checkpoint replaces.
     """
 
@@ -75,7 +80,10 @@ class BranchCodec:
         return [branch.step.name for branch in branches if branch not in stored]
 
     def share_sources(self, states: Mapping[Branch, Arrays]) -> None:
-        """Before branches get these states, let those with equal states of their `Step.source` use one object for it."""
+        """Before branches are restored from ``states``, let those with equal copies of a table's state use one object for it.
+
+        A lender is the table's own branch, or else the first view with that copy.
+        """
         source_names = {branch.step.source for branch in states}
         lenders = {branch: arrays for branch, arrays in states.items() if branch.step.name in source_names}
         for branch, arrays in states.items():

@@ -1,4 +1,9 @@
-"""The interface through which a restore gets the states of the tables that a checkpoint lacks."""
+"""The interface through which a worker gets the states of the tables that a partition's checkpoint lacks.
+
+Such a table may be new, or its checkpoint may be lost while the storage still has its files and a table list, the JSON file that
+describes them. The code of tables implements the interface. The plan names that class as text, so the worker need not import it.
+A snapshot is the content of a checkpoint, from which a stage restores the tables and views of its partition.
+"""
 
 from collections.abc import Mapping
 from pkgutil import resolve_name
@@ -17,7 +22,7 @@ class StateStarter(Protocol):
     """Completes the checkpoint of a stage that is not restored yet. Blocking."""
 
     def add_listed(self, store: CheckpointStore, shape: TopicShape) -> Snapshot | None:
-        """Return the checkpoint, with the tables that only the store still lists."""
+        """Return the checkpoint, with its missing tables added from their table lists. ``shape`` is that of the topic now."""
 
     def add_first_states(self, snapshot: Snapshot | None) -> Snapshot | None:
         """Return a snapshot in which each table has a state, unless it begins at offset 0."""

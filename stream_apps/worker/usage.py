@@ -2,6 +2,8 @@
 
 These are measurements, so they are no part of a stage's state, and decide no output. The writer of checkpoints adds them to the
 manifest, where commands find those of all workers, and the next owner of the partition continues the totals.
+
+A manifest is the summary of a checkpoint. In this file, the steps of a view are the nodes of its plan.
 """
 
 import time
@@ -12,7 +14,7 @@ from typing import Any
 
 # In a manifest: the result of `PartitionUsage.report`.
 USAGE = "usage"
-# The recent load is the mean of at least this time, unless the partition is newer to its worker.
+# The recent load is averaged over at least this time, unless the worker has had the partition for a shorter time.
 RECENT_SECONDS = 60.0
 
 
@@ -27,12 +29,14 @@ class Usage:
 
 @dataclass(slots=True)
 class ViewMeter:
-    """Outlives the operators of its view, which are replaced when it fails or moves to a lane.
+    """Collects the usage of one view in one partition.
+
+    It outlives the view's operators, which are replaced when the view fails or moves to a thread of its own.
 
     Attributes:
-        digest: that of the plan.
-        steps: by the numbers of the nodes that run in this partition.
-        total: includes the work between the steps. Its rows are the published ones.
+        digest: the digest of the view's plan.
+        steps: the usage of each node that runs in this partition, by its number.
+        total: the usage of the whole view, including the work between the steps. Its rows are the published ones.
     """
 
     digest: str
@@ -79,7 +83,10 @@ class ViewMeter:
 
 @dataclass(slots=True)
 class PartitionUsage:
-    """The meters of a stage and of its lanes, by view. ``slowed_by`` has the slow view in whose thread a view runs."""
+    """The meters of one partition, by view.
+
+    ``slowed_by`` has an entry for each view that runs apart from the others because of a slow view: the name of that slow view.
+    """
 
     meters: dict[str, ViewMeter] = field(default_factory=dict)
     slowed_by: dict[str, str] = field(default_factory=dict)

@@ -1,4 +1,9 @@
-"""Which records are valid for every reader of a topic."""
+"""Decodes a worker's batch, and separates the valid records from those that are invalid for every table and view of the topic.
+
+A valid record is an event, which has a value and a plausible time, or a mark, which has no value but the tick header with a time.
+Each other record gets a `RowError`, and becomes a dead letter. In a task topic (a routed topic), each record with a value is a
+pack of many records of a table. The packs are opened, and their contents are validated too.
+"""
 
 from dataclasses import dataclass, replace
 from functools import partial
@@ -38,7 +43,11 @@ class EventDecoder(Protocol):
 def decode_and_validate(
     records: RecordColumns, decoder: EventDecoder, plan: TopicPlan, *, max_ahead_ms: int
 ) -> tuple[StageBatch, list[RowError]]:
-    """Decode a batch, and return what `validate_records` does. For a task topic, the decoder is that of the table."""
+    """Decode a batch, and return its valid records and an error for each other one.
+
+    For a task topic, ``decoder`` is that of the table, and `StageBatch.unpacked` has the contents of the packs. An event is
+    invalid if its time is more than ``max_ahead_ms`` after its broker timestamp.
+    """
     validate = partial(validate_records, plan=plan, max_ahead_ms=max_ahead_ms)
     if not plan.is_routed:
         return validate(records, decoder.decode(records))

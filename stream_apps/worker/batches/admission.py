@@ -1,4 +1,8 @@
-"""Backpressure of a worker: limits the batches that are being processed or published."""
+"""Backpressure of a worker: limits the batches that are being processed or published.
+
+The worker's scheduler admits each fetched batch before it runs, and releases it when it is acknowledged or given up. In between,
+the batch is unfinished. The flow of batches stops during a rebalance or a stop of the worker.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -29,13 +33,14 @@ class Admission:
 
     @property
     def is_half_full(self) -> bool:
-        """Whether batches that wait by choice could keep urgent ones out."""
+        """Whether half of the allowed batches are unfinished. Delaying further small batches could then keep urgent ones out."""
         return 2 * self._metrics.unfinished >= UNFINISHED_BATCHES
 
     async def admit(self, batch: FetchedBatch) -> None:
         """Wait until the limits allow another batch; topics take turns.
 
-        The wait also ends when the flow stops, because a hand-over cannot begin before. That admits one more batch per topic.
+        The wait also ends when the flow stops, because partitions cannot be handed over while a batch waits here. That admits
+        one more batch per topic.
         """
         async with self._turn:
             while self._is_full and self._is_flowing():
@@ -54,5 +59,9 @@ class Admission:
 
 
 def _count_bytes(batch: FetchedBatch) -> int:
-    """A larger fetch takes no more memory, and must not leave a thread without a batch. Joined batches are never larger."""
+    """Return the bytes that a batch counts for, at most `FETCH_BYTES`.
+
+    Larger fetches are only made of wide records, so they take no more memory, and they must not leave a thread without a batch.
+    Batches that the scheduler joins never exceed that size.
+    """
     return min(batch.size_bytes, FETCH_BYTES)

@@ -1,7 +1,8 @@
 """How much of a partition a worker fetches at a time.
 
 Each batch has a fixed cost, and takes memory for its decoded records. Narrow records take about twenty times their fetched size.
-Wide ones that hardly compress take far less, so one of their partitions may fill a whole response.
+Wide records that hardly compress take far less, so a partition with such records may exceed `FETCH_BYTES` and fill a whole
+response. The worker asks `can_fetch_more` for each batch of a table.
 """
 
 from fluvial.base.formats.columnar.records import RecordColumns
@@ -12,12 +13,15 @@ FETCH_BYTES = 2 << 20
 ARRAY_BYTES_PER_RECORD = 200
 # Wide records take at most so many times their fetched size.
 MAX_WIDE_EXPANSION = 8
-# The consumer buffers a fetch for each partition, so topics with more keep the usual size.
+# The consumer buffers a fetch for each partition, so topics with more partitions than this keep the usual size.
 MAX_WIDE_PARTITIONS = 8
 
 
 def can_fetch_more(batch: FetchedBatch, records: RecordColumns, partitions: int) -> bool:
-    """Return whether a batch of a topic with so many partitions shows that larger ones would fit into the memory."""
+    """Return whether a partition should get larger fetches: its batch is part of a backlog, and its records are wide.
+
+    ``records`` are the parsed records of ``batch``, and ``partitions`` is the number of partitions of its topic.
+    """
     decoded_bytes = len(records.value.buffer) + ARRAY_BYTES_PER_RECORD * len(records)
     # Live batches compress worse than those of the next burst would.
     is_backlog = records.next_offset < batch.log_end

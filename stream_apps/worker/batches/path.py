@@ -1,6 +1,10 @@
-"""The path of a batch: parse, process, encode, publish, acknowledge.
+"""What a worker does with a fetched batch: it parses, processes, encodes, publishes and acknowledges it.
 
-`BatchScheduler` calls `process`, `publish` and `acknowledge` in this order. Flushes and lanes use single steps of the path.
+`BatchScheduler` calls `process`, `publish` and `acknowledge` in this order. The timer that writes marks, and the lanes in which
+views catch up, use single steps such as `parse` and `encode`.
+
+A stage runs the tables and views of one partition. A revision is a version of the deployment, with its own schemas, which
+``writers`` encode. Extensions are hooks that tables and views add to the worker. A span is a part of a distributed trace.
 """
 
 import asyncio
@@ -43,13 +47,13 @@ log = logging.getLogger(__name__)
 StageMethod = Callable[[PartitionStage, RecordColumns, int], StageOutput]
 
 REGISTRY_RETRY_SECONDS = 5.0
-# A batch is long after this share of `worker.stall_seconds`. Short ones must not hide that another partition is stalled.
+# A batch reports progress only after this share of `worker.stall_seconds`. Short batches must not hide a stalled partition.
 LONG_BATCH_SHARE = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class BatchOutput:
-    """The output of a batch, and its span if it is traced. The records name ``origin`` as the span that has caused them."""
+    """The encoded output of a batch. ``span`` traces the batch, and the published records name ``origin`` as their cause."""
 
     records: list[EncodedColumns | EncodedRecords]
     span: TraceSpan | None = None
@@ -115,6 +119,7 @@ class BatchPath:
                     await asyncio.sleep(REGISTRY_RETRY_SECONDS)
 
     async def _look_ahead(self, stage: PartitionStage, suspect: CheckedRecords) -> None:
+        """Read on after a batch with invalid records, to find out whether so many follow that the partition must pause."""
         read = partial(choose_batch_reader(self._context), TP(stage.plan.topic, stage.partition))
         await look_ahead(stage.limit, suspect, read, lambda batch: stage.check(self.parse(batch)))
 
@@ -142,7 +147,10 @@ class BatchPath:
         return BatchOutput(output, span, self._choose_origin(TP(batch.topic, batch.partition), span, out))
 
     def _choose_origin(self, tp: TP, span: TraceSpan | None, output: StageOutput) -> TraceSpan | None:
-        """Rows follow at a mark, which has no trace. So they continue that of the last traced batch before them."""
+        """Return the span that the published rows name as their cause; None if the batch has no rows.
+
+        Views publish rows at a mark, which has no trace. So the rows continue the trace of the last traced batch before them.
+        """
         if span is not None:
             self._unpublished_spans[tp] = span
         return self._unpublished_spans.pop(tp, None) if output.changes else None
@@ -155,8 +163,9 @@ class BatchPath:
             wide_partitions.discard((batch.topic, batch.partition))
 
     def _require_no_seal(self, stage: PartitionStage, records: RecordColumns) -> None:
+        """Raise `SealedError` if the records include a seal, the mark at which workers stop for a resize."""
         factory = self._context.factory
-        # An outdated stage may be of the division that the seal has ended.
+        # The stage's own revision decides. A stage that is not reloaded yet may belong to the division that the seal has ended.
         lifted_seal = stage.rebuilds.deployment.lifted_seal
         if seal := find_seal(records, factory.settings.group, lifted_seal):
             raise SealedError(records, seal)
@@ -202,7 +211,10 @@ class BatchPath:
 
     @contextmanager
     def watching(self, stage: PartitionStage, note_progress: Callable[[], None] | None = None) -> Iterator[None]:
-        """Let a stage report its progress, and wait for files, in the calling thread."""
+        """Within the block, let a stage report its progress to the worker, and wait for files while the storage is unavailable.
+
+        Call it in the thread that runs the stage. ``note_progress`` replaces the usual report, which prevents a stall error.
+        """
         stage.report_progress = note_progress or partial(self._note_progress, stage, self._context.clients.clock())
         try:
             with use_waiter(BatchFileWaiter(self._context.app, stage.report_progress, self._context.clients.sleep)):

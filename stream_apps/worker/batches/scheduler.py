@@ -1,7 +1,11 @@
-"""Decides when a fetched batch runs.
+"""Decides when a worker runs each fetched batch, and what happens to its partition if the batch fails.
 
-A batch waits for its admission, and then in the queue of its partition, where later ones can join it. Extensions may delay a
-small one for that purpose. With the partition's lock, it then takes the `BatchPath`. Partitions run concurrently.
+A batch first waits for its admission, which limits the unfinished batches of the worker. It then waits in the queue of its
+partition, where later batches can join it. The worker's extensions may delay a small batch for that purpose. With the partition's
+lock, `BatchPath` then processes it and publishes its output. Partitions run concurrently.
+
+A partition is paused if it has too many invalid records (a bad range), and stops at a seal, the mark of a resize. After any other
+error, its state is dropped. Live batches come from the worker's consumer; `catch_up` gets older ones from another reader.
 """
 
 import asyncio
@@ -79,7 +83,7 @@ class BatchScheduler:
                 state.waiting_is_due.set()
 
     async def catch_up(self, batch: FetchedBatch) -> None:
-        """Process a batch with the branches that are behind. It takes turns with live batches for the partition's lock."""
+        """Process an older batch with the tables and views that are behind. It shares the partition's lock with live batches."""
         if state := self._context.states.get(TP(batch.topic, batch.partition)):
             await self._admit(state, batch)
             # Not awaited directly: cancelling it would leave the state ahead of the published output.
@@ -95,7 +99,7 @@ class BatchScheduler:
         return max((extension.choose_delay(state.stage, batch) for extension in self._context.extensions), default=0.0)
 
     def _start(self, state: PartitionState, batches: list[FetchedBatch], method: StageMethod) -> asyncio.Task[None]:
-        state.waiting_is_due.set()  # earlier batches must not hold these back
+        state.waiting_is_due.set()  # end the delay of earlier batches, which would hold back the new ones
         if state.waiting is batches:
             state.waiting_is_due = asyncio.Event()
         return start_task(self._handle(state, batches, method), state.working)
@@ -166,7 +170,7 @@ class BatchScheduler:
 
     @asynccontextmanager
     async def _waiting_in_queue(self, state: PartitionState, batches: list[FetchedBatch]) -> AsyncIterator[None]:
-        """Wait until batches are next in their partition, and due. Meanwhile, further ones can join them."""
+        """Wait until batches are next in their partition, and their delay has ended. Meanwhile, further batches can join them."""
         async with AsyncExitStack() as turn:
             async with state.next_in_queue:
                 if self._is_worth_decoding_ahead(state.stage, batches):
@@ -182,7 +186,10 @@ class BatchScheduler:
                 yield
 
     def _is_worth_decoding_ahead(self, stage: PartitionStage, batches: Sequence[FetchedBatch]) -> bool:
-        """In the backlog of a table with one partition, the second thread is idle while the rows are stored."""
+        """Return whether to decode a batch while the previous one is still being processed.
+
+        That pays in the backlog of a table with one partition, where the second thread is idle while rows are stored.
+        """
         if not stage.plan.tables or len(batches) > 1 or not self._context.clients.has_parallel_threads:
             return False
         [batch] = batches

@@ -1,4 +1,9 @@
-"""What a worker does with the partitions in which it has met a seal; see `seals`."""
+"""Stops a worker's partitions at a seal, and writes their last checkpoints.
+
+A seal is a mark that `fluvial apply` writes into each partition before a resize takes over its state. Processing a batch with a
+seal raises `SealedError`. While a partition is stopped, the worker reports an expected wait, so that it does not count as
+stalled.
+"""
 
 import logging
 from collections.abc import Iterator
@@ -14,7 +19,10 @@ log = logging.getLogger(__name__)
 
 
 class SealedPartitions:
-    """Stops partitions until the next assignment, at which the worker reads their dropped batches again."""
+    """Keeps sealed partitions stopped until the next assignment, after which the worker reads their dropped batches again.
+
+    ``is_waiting`` says whether any partition is stopped.
+    """
 
     def __init__(self, context: WorkerContext, checkpoints: CheckpointWriter) -> None:
         self._context = context
@@ -24,7 +32,7 @@ class SealedPartitions:
 
     @contextmanager
     def stopping(self, state: PartitionState) -> Iterator[None]:
-        """Drop the further batches of a partition if the block meets a seal. The caller has its lock."""
+        """If the block raises `SealedError`, make the worker drop the partition's further batches. The caller has its lock."""
         try:
             yield
         except SealedError as error:

@@ -1,10 +1,11 @@
-"""The records for tables and views that are behind, while the worker's consumer stays with the live ones.
+"""Reads the records for tables and views that are behind, while the worker's consumer stays with the newest (live) records.
 
-In a live worker, a view that is behind its table runs in a lane. That takes `RecentBatches`, or else calls `read_batch`.
+Usually, a view that is behind its table runs in a lane, a thread of its own. The lane takes batches from `RecentBatches`, which
+keeps the last ones in memory, or else reads them from Kafka with the function of `choose_batch_reader`.
 
-Everything else catches up inside its stage, through the `CatchUpReader`. A fetched batch waits for its turn there, and meanwhile
-the live offset moves on. Under steady traffic, the two would never meet. So the reader applies backpressure: it pauses the live
-partition whenever the distance does not shrink, and for the last records.
+Everything else catches up inside the stage that runs its partition, through the `CatchUpReader`. Each of its batches waits for
+the partition's lock, and meanwhile the live offset moves on. Under steady traffic, the reader would never reach that offset. So
+it applies backpressure: it pauses the live partition whenever the distance does not shrink, and for the last records.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ FETCH_BYTES = 512 << 10
 POLL_SECONDS = 0.5
 WAITING_SECONDS = 0.05
 RETRY_SECONDS = 2.0
-# A lane processes about so much at a time.
+# The limits of `RecentBatches`, and so about what a lane processes at a time.
 MAX_LANE_BYTES = SINGLE_BATCH_BYTES
 MAX_LANE_BATCHES = 512
 
@@ -123,6 +124,7 @@ class CatchUpReader(AbstractAsyncContextManager["CatchUpReader"]):
                 self._pause_only(self._paused | {tp} if must_wait else self._paused - {tp})
 
     def _pause_only(self, tps: set[TP]) -> None:
+        """Pause the live records of these partitions, and resume the others that this reader has paused."""
         consumer = self._app.consumer
         if not consumer.flow_active:  # they may have been revoked
             return
@@ -138,14 +140,14 @@ def _measure_distance(stage: PartitionStage) -> int:
 
 
 class RecentBatches:
-    """Consecutive batches that a stage has processed."""
+    """The last consecutive batches of a partition, kept in memory so that its lanes need not read them from Kafka."""
 
     def __init__(self) -> None:
         self._batches = deque[FetchedBatch]()
         self._size_bytes = 0
 
     def add(self, batch: FetchedBatch, needed_offset: int) -> None:
-        """Add the newest batch. Drop those before an offset, and the oldest ones beyond the limits."""
+        """Add the newest batch. Drop the batches before ``needed_offset``, and the oldest ones beyond the limits."""
         batches = self._batches
         if batches and batches[-1].next_offset != batch.first_offset:
             self.clear()
@@ -170,5 +172,5 @@ class RecentBatches:
 
 
 def choose_batch_reader(context: WorkerContext) -> Callable[[TP, int], Awaitable[FetchedBatch]]:
-    """Return `read_batch` for a worker, or its simulated replacement."""
+    """Return the function that reads a partition's batch at an offset: from Kafka, or from the substitute of a simulation."""
     return context.clients.read_batch or partial(read_batch, context.kafka)

@@ -1,7 +1,12 @@
-"""A lane runs some suspended views of one partition in a stage of their own, outside the partition's lock and threads.
+"""A lane runs some views of one partition that are slow, failing or behind, outside the partition's lock and threads.
 
-After each batch, it publishes the output, waits for Kafka, and only then replaces their branches in the partition's stage.
-So a lane can be abandoned at any moment: the next one, here or on another worker, continues from these branches.
+The partition's main stage runs its tables and views, each as a branch with its own offset. A view in a lane is suspended there:
+its branch is only a snapshot. The lane restores these snapshots in a stage of its own. After each batch, it publishes the output,
+waits for Kafka, and only then replaces the snapshots in the main stage. So a lane can be abandoned at any moment: the next one,
+here or on another worker, continues from these snapshots.
+
+`ViewIsolation` creates lanes and calls `advance`. When the views have reached the main stage's live offset, `return_views` lets
+them run there again. A view is paused from a failure until a retry succeeds.
 """
 
 import asyncio
@@ -40,7 +45,8 @@ POLL_SECONDS = 0.5
 class LaneKind(NamedTuple):
     """Why the views of a lane are suspended. The lanes of one kind take turns, so they need only one thread.
 
-    Without either field, the views are only behind or being built.
+    ``slow_group`` names the slow view that they are, read or share work with. ``is_paused`` says that they have failed. Without
+    either field, the views are only behind or being built.
     """
 
     slow_group: str | None = None
@@ -54,7 +60,12 @@ class _Outcome(NamedTuple):
 
 
 class Lane:
-    """Runs suspended views. ``branches`` are their snapshots in the partition's stage, all at one offset."""
+    """Runs suspended views. ``branches`` are their snapshots in the main stage, all at one offset.
+
+    Attributes:
+        is_computing: whether a thread is processing a batch for the lane.
+        is_returning: whether that is the last batch, during which the lane holds the partition's lock.
+    """
 
     def __init__(
         self,
@@ -117,7 +128,7 @@ class Lane:
         self._woken.set()
 
     def end(self) -> None:
-        """Give up its work."""
+        """Abandon the lane, and interrupt its running statements."""
         self.has_ended = True
         self.stopwatch.cancel()
         self.wake()
@@ -137,7 +148,10 @@ class Lane:
             await self.wait_for_records()
 
     async def advance(self, turn: asyncio.Lock, pool: Executor) -> None:
-        """Process and publish the next records. The lane ends if one of its views fails."""
+        """Process and publish the next records. The lane ends if one of its views fails.
+
+        ``turn`` is the lock that all lanes of this kind share, and ``pool`` has the threads of lanes.
+        """
         await self._path.wait_for_room(self._main_stage)
         try:
             async with turn:
@@ -162,7 +176,7 @@ class Lane:
     async def return_views(self) -> None:
         """Give its views back to the partition's stage and end, unless they are far behind. The caller has the lock.
 
-        The last records are processed under that lock, because under steady traffic the two would never meet.
+        The last records are processed under that lock, because under steady traffic the lane would never reach the live offset.
         """
         if self._stage is None or not self.is_current or self.state.is_revoked:
             return
@@ -226,7 +240,10 @@ class Lane:
             return _Outcome(stage.save(stage.branches), output, self._path.encode(stage, output))
 
     def _offer_thread(self) -> AbstractContextManager[None]:
-        """Somebody waits for a view that is being built. A slow or failing one must leave the threads to the others."""
+        """Let views that are only behind or being built use a second thread, because somebody waits for them.
+
+        A slow or failing view must leave the worker's threads to the others.
+        """
         can_share = self.kind == LaneKind() and self._context.clients.has_parallel_threads
         return offer_threads(self._path.threads.pool) if can_share else nullcontext()
 

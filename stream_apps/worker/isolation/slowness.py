@@ -1,4 +1,8 @@
-"""Decides which views of a topic are slow. What one partition shows counts for all, so that the others need not find it out."""
+"""Decides which views of a topic are slow, so that the worker moves them to a lane, a thread of their own.
+
+It judges by laps, which a `Stopwatch` measures: a lap is the time that a view takes for about one refresh. A view that is slow in
+one partition counts as slow in all partitions of the topic, so that the others need not find it out.
+"""
 
 import logging
 import math
@@ -14,10 +18,10 @@ log = logging.getLogger(__name__)
 # A view is slow when its recent laps have exceeded `LONG_LAP_SECONDS` by this much in all.
 MAX_EXCESS_SECONDS = 1.0
 HALF_LIFE_SECONDS = 30.0
-# It stays slow for so long after a long lap, or for a multiple of that lap, because expensive views are refreshed rarely.
+# After a long lap, a view stays slow for this time or for `SLOW_LAPS` times that lap, as expensive views are refreshed rarely.
 MIN_SLOW_SECONDS = 30.0
 SLOW_LAPS = 20
-# If more views seem slow, they pay in turn for work that they share, or the worker is overloaded. Lanes would add to that.
+# If more views seem slow, each is charged in turn for work that they share, or the worker is overloaded. Lanes would add load.
 MAX_SLOW_GROUPS = 4
 
 
@@ -63,7 +67,10 @@ class SlowViews:
         return self._clock() < self._slow_until.get(group, -math.inf)
 
     def take_laps(self, stopwatch: Stopwatch, allowance_seconds: float) -> None:
-        """Take the measurements of views that were not slow. Each lap may be longer by an allowance."""
+        """Consume the measurements of views that were not slow. Those with too many long laps, or interrupted, become slow.
+
+        Each lap may exceed `LONG_LAP_SECONDS` by ``allowance_seconds`` without counting against its view.
+        """
         now = self._clock()
         for view, group in stopwatch.interrupted.items():
             self._add(view, group, 0.0)
@@ -76,7 +83,7 @@ class SlowViews:
         stopwatch.long_laps.clear()
 
     def take_group_laps(self, stopwatch: Stopwatch, group: str) -> None:
-        """Take the measurements of a slow group."""
+        """Consume the measurements of a slow group. Each long lap prolongs the time for which it stays slow."""
         for _, seconds in stopwatch.long_laps:
             self._prolong(group, seconds)
         stopwatch.long_laps.clear()

@@ -2,6 +2,9 @@
 
 Only what the view itself causes counts: the CPU time of its thread, and the waits of its Python functions. A cold cache and
 a busy machine delay all views, and lanes would repeat shared work just when time is short.
+
+A worker uses these times to move slow views to lanes, which are threads of their own. It can also interrupt a lap that takes too
+long, by ending the SQL statement that the view is running.
 """
 
 import threading
@@ -52,8 +55,8 @@ class Stopwatch:
     Only `interrupt_after` and `cancel` may be called while the stage is processing records.
 
     Attributes:
-        long_laps: their views and seconds, until the owner of the stage takes them.
-        interrupted: for each interrupted view, the one whose statement it was.
+        long_laps: the view and the seconds of each long lap, until the worker has judged and removed it.
+        interrupted: for each interrupted view, the view whose statement was interrupted. They differ if views share work.
     """
 
     def __init__(self, clients: Clients) -> None:
@@ -165,7 +168,11 @@ class Stopwatch:
                     lap.interrupt()
 
     def set_interrupt(self, interrupt: Callable[[], None] | None) -> None:
-        """Note the start or end of a statement, or raise `StatementInterruptedError`."""
+        """Store the function that ends the statement which this thread is starting; None when that statement has ended.
+
+        Raises:
+            StatementInterruptedError: the lap has exceeded its limit, or the stopwatch is cancelled.
+        """
         if (lap := self._lap) is None:
             return
         with self._lock:
@@ -180,10 +187,11 @@ _running = ContextVar[Stopwatch | None]("stopwatch", default=None)
 
 @contextmanager
 def interruptible(interrupt: Callable[[], None]) -> Iterator[None]:
-    """Run a statement that another thread can end with a function.
+    """Wrap a statement, so that another thread can end it by calling ``interrupt``.
 
     Raises:
-        StatementInterruptedError: in place of any result or error, which must not pass for one that follows from the rows.
+        StatementInterruptedError: it was interrupted. This replaces any result or error of the statement, which must not be
+            mistaken for one that follows from the rows.
     """
     stopwatch = _running.get()
     if stopwatch is None:
@@ -198,7 +206,7 @@ def interruptible(interrupt: Callable[[], None]) -> Iterator[None]:
 
 @contextmanager
 def filling_cache() -> Iterator[None]:
-    """Do work that a warm cache would save. It makes no view slow."""
+    """Leave the block out of the running lap. It is for work that a warm cache would save, which must not make a view slow."""
     stopwatch = _running.get()
     with nullcontext() if stopwatch is None else stopwatch.suspending():
         yield
@@ -206,7 +214,7 @@ def filling_cache() -> Iterator[None]:
 
 @cache
 def _ignore_compilation() -> None:
-    """Compiling or loading a kernel happens once, in whichever view needs it first."""
+    """Leave numba's compiling and loading of loops out of all laps. It happens once, in whichever view needs a loop first."""
     from numba.core import event  # slow to import
 
     class CompilationListener(event.Listener):  # type: ignore[misc]

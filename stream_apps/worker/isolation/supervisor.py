@@ -1,4 +1,10 @@
-"""Suspends the views of a worker that would hold back others, and gives every suspended view a lane."""
+"""Suspends the views of a worker that would hold back others, and gives every suspended view a lane.
+
+A stage runs the tables and views of one partition, each as a branch. A view that is slow, behind, being built or failing is
+suspended: the stage keeps only its snapshot, and a lane continues it in another thread until it can return. This module starts,
+drives and ends the lanes. A lap is the time that a view takes for about one refresh, as a `Stopwatch` measures it. An allowance
+is extra time that a partition's laps may take without counting as slow, and it decays over time.
+"""
 
 import asyncio
 import logging
@@ -31,13 +37,15 @@ LARGE_BATCH_BYTES = 64 << 10
 ALLOWANCE_SECONDS_PER_BYTE = 4 / (1 << 20)
 MAX_ALLOWANCE_SECONDS = 10.0
 MAX_THREADS = 8
-# At a stop, running statements are interrupted so often.
+# At a stop, the running statements of lanes are interrupted up to this many times.
 STOP_ATTEMPTS = 20
 STOP_ATTEMPT_SECONDS = 0.1
 
 
 @dataclass(slots=True)
 class _Partition:
+    """What `ViewIsolation` keeps for one partition. ``recent`` has its last batches, from which its lanes read."""
+
     stopwatch: Stopwatch
     slow_views: SlowViews
     allowance: DecayingSum = field(default_factory=lambda: DecayingSum(MAX_ALLOWANCE_SECONDS))
@@ -146,7 +154,7 @@ class ViewIsolation:
 
     @property
     def _has_one_view(self) -> bool:
-        """Such a view holds back nothing, and is faster in the worker's own threads."""
+        """Whether the worker has only one view. That view holds back no other, and is faster in the worker's own threads."""
         return len(self._list_steps()) == 1 and self._context.clients.has_parallel_threads
 
     def _take_laps(self, partition: _Partition, stopwatch: Stopwatch, allowance_seconds: float) -> None:
@@ -254,7 +262,11 @@ class ViewIsolation:
             await lane.wait_for_records()
 
     def _can_return(self, lane: Lane) -> bool:
-        """A partition of the shuffle topic has its share of a backfill ahead while those of the tables are not through."""
+        """Return whether the views of a lane may return to their stage: they are neither slow nor paused, and have caught up.
+
+        They must have caught up in all of the worker's partitions. A partition of the shuffle topic still gets its share of a
+        backfill for as long as the partitions of the tables are working through it.
+        """
         if lane.kind != LaneKind() or lane.has_ended:
             return False
         names = {branch.step.name for branch in lane.branches}

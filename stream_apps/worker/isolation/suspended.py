@@ -1,4 +1,9 @@
-"""What a stage has of a view that runs in a lane or is paused. Checkpoints, commits and metrics read it, and never wait."""
+"""The placeholder for a view that is slow, behind or failing, and the record of a view's failure.
+
+Such a view is suspended: a lane continues it in another thread, and the stage of its partition keeps a `SuspendedOperator` in its
+place. Checkpoints, commits and metrics read this snapshot, so they never wait for the view. A view that has failed also has a
+`Pause`, which delays its retries. A component is the state of one table or view in a checkpoint.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -25,7 +30,7 @@ class Pause:
 
     @classmethod
     def after(cls, error: Exception, end_offset: int, earlier: "Pause | None") -> Self:
-        """Return the pause that follows an error."""
+        """Return the pause that follows an error. Its delay is twice that of an ``earlier`` pause, up to a limit."""
         seconds = FIRST_RETRY_SECONDS if earlier is None else min(2 * earlier.retry_seconds, MAX_RETRY_SECONDS)
         if isinstance(error, MemoryError):
             return cls("the worker is out of memory; give it more, or lower worker.view_memory_mb", end_offset, seconds)
@@ -42,10 +47,10 @@ def can_pause(error: Exception) -> bool:
 
 
 class SuspendedOperator(Operator):
-    """A snapshot of an operator, with all that the operator has said about itself at that time."""
+    """A snapshot of an operator. It processes nothing, and reports the state, counts and metrics that the operator had."""
 
     def __init__(self, operator: Operator, components: Components) -> None:
-        """``components`` has its state, and that which it shares."""
+        """``components`` has the state of the operator, and that of the table whose state it shares, if any."""
         self.name = operator.name
         self.fingerprint = operator.fingerprint
         self.lag_metric = operator.lag_metric
@@ -68,7 +73,7 @@ class SuspendedOperator(Operator):
 
     @property
     def _component(self) -> Mapping[str, Any]:
-        # Only on demand: most snapshots are never needed, and a table has many files.
+        # The shared state is attached only on demand: most snapshots are never needed, and a table has many files.
         if len(self._components) > 1:
             self._components = {self.name: attach_sources(self._components)[self.name]}
         return self._components[self.name]

@@ -1,4 +1,8 @@
-"""Replaces the branches of views by their snapshots, and the snapshots by running branches."""
+"""Suspends and resumes views: replaces their running branches by snapshots, and restores running branches from snapshots.
+
+A stage runs one partition, with a branch for each table and view. A view is suspended while a lane continues it in another
+thread. Views at the same offset join, which means that they give up their own copies of the state that they have in common.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -36,7 +40,10 @@ def restore_suspended(stage: PartitionStage, suspended: Sequence[Branch]) -> lis
 
 
 def skip_gap(stage: PartitionStage, lost: int, first: int) -> None:
-    """Like `PartitionStage.skip`, if some of the branches may be suspended."""
+    """Let a stage continue at offset ``first``, because Kafka has deleted the ``lost`` offsets before it.
+
+    Suspended branches that need those records are resumed for the skip, and then suspended again.
+    """
     resumed = resume(stage, [branch for branch in stage.branches_before(first) if branch.is_suspended])
     stage.skip(lost, first)
     stage.replace_branches(resumed, stage.save(resumed))

@@ -1,6 +1,7 @@
-"""Requests to flush a view. A view is *dirty* while its state has a change that is not published yet.
+"""The request by which a worker asks its views for the marks that are due, which is called a flush.
 
-A flush publishes no rows itself. It writes a mark into the log, and the rows follow when that is read.
+A view is *dirty* while its state has a change that is not published yet. A flush publishes no rows itself. It writes a mark into
+the log, and the view refreshes and publishes its rows when the worker reads that mark.
 """
 
 from collections.abc import Mapping
@@ -11,9 +12,9 @@ from enum import Enum, auto
 class FlushReason(Enum):
     """What asks for the flush, and so which marks are due."""
 
-    #: At least once a second in a live worker: those of the views that have rested since their last refresh.
+    #: At least once a second in a live worker: marks are due for views that have waited long enough since their last refresh.
     TIMER = auto()
-    #: A bounded run ends: those of all dirty views.
+    #: A run that stops at the end of the log is ending: marks are due for all dirty views.
     END_OF_RUN = auto()
 
 
@@ -23,9 +24,9 @@ class Flush:
 
     reason: FlushReason
     now: float = 0.0
-    #: If not, no measured time may decide what is due; see `Clients`.
+    #: Whether measured times may decide what is due. Simulations turn this off, so that their runs can be repeated.
     measures_costs: bool = True
-    #: If not, views only continue the work that they have begun.
+    #: Whether new epochs may begin. If not, views only continue the work that they have begun.
     starts_epochs: bool = True
     #: By the name of each view with a lag: if its last epoch has one of these times, the timer begins no further one.
     recent_times: Mapping[str, range] = field(default_factory=dict)

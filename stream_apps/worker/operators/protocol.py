@@ -1,6 +1,7 @@
 """The interface of a stage's operators, and what flows through them.
 
-A stage calls the methods of each operator in this order::
+A stage runs one partition in a worker. For each table and view (a step), it has a branch with an `Operator`. The operator
+gets each batch as a `Flow`, and adds what is to be published to a `StageOutput`. A stage calls its methods in this order::
 
     from_step    once, when the worker is assigned the partition
     restore      at most once, if the checkpoint has a state with the operator's name
@@ -85,6 +86,7 @@ class StageOutput:
 
     dead: list[DeadLetter] = field(default_factory=list)
     alerts: list[Mapping[str, Column]] = field(default_factory=list)
+    # The number of input records.
     records: int = 0
     # Records to which several views add, such as those of the shuffle topic.
     plain: list[CollectedRecords] = field(default_factory=list)
@@ -113,8 +115,9 @@ class Flow:
         rejections: the events that are invalid for the operator.
         report_progress: call it between the parts of a long batch, or the worker counts as stalled. It raises an exception if
             the worker has dropped the partition meanwhile.
-        computed: what the `Step.graph` has made of the batch for this branch.
-        slots: those of the records that its table has taken from packs. Rejections then have slots too.
+        computed: this branch's result of the work that the partition's tables and views do together, before the operators run.
+        slots: in a task topic, where each record is a pack of many: the positions of the packed records that the table has
+            taken. A slot is the offset of a pack and an index in it. Rejections then name slots instead of offsets.
     """
 
     records: RecordColumns
@@ -134,17 +137,16 @@ class Flow:
 
 @dataclass(frozen=True, slots=True)
 class OperatorContext:
-    """Where an operator runs.
+    """What an operator needs to know about the place where it runs.
 
     Attributes:
-        plan: that of the topic.
-        partition: the partition of the topic.
-        generation: that of the step; with the offset, it is the version of a row.
-        deployment: the recorded rebuilds.
-        partitions: the number of partitions of the topics that workers read.
-        settings: those of the worker.
+        plan: the plan of the topic, with all of its steps.
+        partition: the number of the partition.
+        generation: the generation of the step. Together with an offset, it is the version of a row.
+        deployment: the record of the deployment, with its rebuilds.
+        partitions: the number of partitions of each topic that workers read.
         usage: where views note what they cost.
-        predecessor: during a reload, the operator whose state it is about to get. That one never runs again.
+        predecessor: during a reload, the operator whose state the new one is about to get. The predecessor never runs again.
     """
 
     plan: TopicPlan
@@ -161,14 +163,14 @@ class Operator(ABC):
     """Executes one step of the plan in one partition. Only `from_step` and `process` are required.
 
     Attributes:
-        name: that of the step.
+        name: the name of the step.
         fingerprint: a digest of all that gives the state its meaning, such as ``Fingerprint(digest_of(step))``. A worker
             refuses a checkpoint with another one.
         lag_metric: the gauge for the age of the oldest record that it has not read or published, if it has one.
-        dirty_since_ms: for that, Kafka's timestamp of the oldest processed record that its output does not cover yet.
+        dirty_since_ms: for that gauge, Kafka's timestamp of the oldest processed record that its output does not cover yet.
         has_temporary_files: whether a checkpoint would now upload much that it is about to discard.
         erasures: how often an erasure has changed its state in this process. No earlier checkpoint may stay after that.
-        shares: the name of its `Step.source`, once it has given up its own copy of that state.
+        shares: the name of its source (the table of a view), once it uses that state instead of its own copy.
     """
 
     name: str
@@ -196,7 +198,7 @@ class Operator(ABC):
 
     @property
     def sends_for(self) -> list[tuple[str, int]]:
-        """The other views, with their generations, in whose names it sends records. It must read the same events as they."""
+        """The other views, with their generations, in whose names it sends shuffled records. It must read the same events."""
         return []
 
     def skip(self, offsets: int) -> None:
@@ -219,7 +221,7 @@ class Operator(ABC):
         return {}
 
     def share(self, source: "Operator") -> None:
-        """Use the state of its `Step.source` that another operator has, instead of an equal copy. This may precede `restore`."""
+        """Use the state of another operator as that of its source table, instead of an equal copy. This may precede `restore`."""
         raise NotImplementedError(f"{self.name} has no source")
 
     def check_libraries(self, stored_digest: str) -> None:
@@ -237,7 +239,8 @@ class Operator(ABC):
     def ledger(self) -> dict[str, int] | None:
         """Return how many valid records had each outcome; None for no line in the ledger.
 
-        Each counts once, as ``ticks``, ``aggregated``, ``duplicates`` or ``filtered``. The counts belong to the state.
+        Each record counts once, as ``ticks`` (marks), ``aggregated``, ``duplicates`` or ``filtered``. The counts are part of
+        the state.
         """
         return None
 

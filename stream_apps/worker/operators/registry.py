@@ -1,4 +1,8 @@
-"""Find the operator and the graph that a step names."""
+"""Creates the objects that execute a plan in a worker's partition: an operator for each table and view, and their graph.
+
+The plan's steps name these classes as text, so that only the code that runs is imported. The graph computes the work that several
+steps have in common.
+"""
 
 from pkgutil import resolve_name
 

@@ -1,4 +1,10 @@
-"""Decides when a worker writes the checkpoints of its partitions, and writes them in the background."""
+"""Decides when a worker writes the checkpoints of its partitions, and writes them in the background.
+
+A checkpoint is first sent to Kafka, and then confirmed. Confirming finds out whether another owner of the partition has fenced
+this writer, in which case the checkpoint is sent again. Regular checkpoints are limited to a share of the CPU time, and are more
+frequent while `fluvial apply` waits for a rebuild. This module also starts the removal of the files that no checkpoint needs.
+`worth_a_checkpoint` and `small_groups` choose and group the checkpoints for the hand-over of partitions at a rebalance.
+"""
 
 import asyncio
 import logging
@@ -40,14 +46,14 @@ GROUP_BYTES = 32 << 20
 BYTES_PER_RECORD = 1_000
 # The share of CPU time that checkpoints may take; if they would take more, they are written less often.
 CHECKPOINT_SHARE = 0.05
-# The share while tables get no rows until `fluvial apply` has seen several checkpoints, one for each repartition.
+# The share during a rebuild, whose rows reach Cassandra only when `fluvial apply` has seen a checkpoint for each repartition.
 AWAITED_SHARE = 0.25
 # After this time, partitions that would be slow to recover get a checkpoint regardless of that share.
 LONG_PAUSE_SECONDS = 60.0
 # While a view sorts a backlog, most of its files are temporary. So its partition waits up to this long for the end.
 MAX_POSTPONED_SECONDS = 180.0
 STORAGE_RETRY_SECONDS = 2.0
-# `fluvial apply` follows a rebuild by its checkpoints, while the tables wait. Expensive ones are still written less often.
+# The interval of checkpoints during a rebuild, by which `fluvial apply` follows it. Expensive ones are still written less often.
 PROGRESS_SECONDS = 2.0
 _FILES_STAY = "unused files stay for now"
 
@@ -84,7 +90,11 @@ class CheckpointWriter:
         return StateId(tp.topic, tp.partition, self.context.factory.settings.generation)
 
     async def write_if_due(self, cpu_share: float) -> None:
-        """Write checkpoints, unless they would take more of the CPU time. Raises like `write_each`."""
+        """Write the checkpoints of all partitions, unless they would take more than ``cpu_share`` of the CPU time.
+
+        Raises:
+            FluvialError: Kafka does not answer, or another worker keeps writing checkpoints of a partition.
+        """
         now = self.context.clients.clock()
         states = [state for state in self.context.list_states() if not _postpone(state, now)]
         try:
@@ -135,7 +145,10 @@ class CheckpointWriter:
             raise errors[0]
 
     async def tend_files(self) -> None:
-        """Keep the files that the partitions need, also idle ones, and remove unused files."""
+        """Remove unused files, after protecting those that the partitions need.
+
+        If another writer has replaced a partition's checkpoints, its files would be removed. So it gets a new one, even if idle.
+        """
         states = {self.id_of(state.tp): state for state in self.context.list_states()}
         if not states or self.context.app.failure is not None:
             return
@@ -155,7 +168,7 @@ class CheckpointWriter:
             await self.store.remover.leave_notes(await self.publisher())
 
     async def write(self, state: PartitionState) -> None:
-        """Write the checkpoint of one partition; see `write_each`. It waits for the end of an outage of the storage."""
+        """Send and confirm the checkpoint of one partition, and retry for as long as the storage is unavailable."""
         while True:
             try:
                 return await self.write_each([state])
@@ -214,7 +227,7 @@ class CheckpointWriter:
             try:
                 if erasures != state.checkpointed_erasures:
                     self.store.hurry_lists(place)
-                    # The last two checkpoints are kept, and an idle partition would never replace the one with the id.
+                    # The last two checkpoints are kept, and an idle partition would never replace the one with erased data.
                     await self.store.write(await self.publisher(), place, covers, snapshot)
                 written = await self.store.send(await self.publisher(), place, covers, snapshot)
             except FluvialError:

@@ -9,7 +9,7 @@ MEMORY_SECONDS = 1.0
 
 
 class CpuBudget:
-    """A leaky bucket, which the CPU seconds of the process (``cpu_clock``) fill."""
+    """A leaky bucket: the CPU seconds of the process (``cpu_clock``) fill it, and it drains by `SPARE_SHARE` per second."""
 
     def __init__(self, clock: Callable[[], float], cpu_clock: Callable[[], float]) -> None:
         self._clock = clock

@@ -1,4 +1,9 @@
-"""Writes checkpoints as soon as a short rebuild has caught up. `fluvial apply` waits for them."""
+"""Makes a worker write checkpoints as soon as a short rebuild has caught up, instead of at the next regular time.
+
+`fluvial apply` starts a rebuild by recording a revision of the deployment, and learns from checkpoints that the rebuild has
+caught up. So for some seconds after such a revision, this module polls, and writes checkpoints whenever the worker has become
+idle.
+"""
 
 import math
 
@@ -26,7 +31,7 @@ class EarlyCheckpoints:
         factory = self._context.factory
         rebuilds = _list_running_rebuilds(factory.deployment)
         alert_names = {view.name for plan in factory.plans.values() for view in plan.views if view.declared.alert}
-        # The hand-over of alerts follows the last revision, and is awaited too.
+        # After its last revision, `fluvial apply` hands alerts over to the rebuilt view, and waits for checkpoints again.
         is_awaited = rebuilds - _list_running_rebuilds(previous) or any(name in alert_names for name, _ in rebuilds)
         self._deadline = self._context.clients.clock() + SHORT_REBUILD_SECONDS if is_awaited else -math.inf
         self._poll.fire()
@@ -44,4 +49,5 @@ class EarlyCheckpoints:
 
 
 def _list_running_rebuilds(deployment: DeploymentRecord) -> set[tuple[str, int]]:
+    """Return the rebuilds that workers are computing, each as its name and the amount by which the generation is raised."""
     return {(name, rebuild.raised_by) for name, rebuild in deployment.rebuilds.items() if rebuild.status == "log"}

@@ -1,4 +1,8 @@
-"""Lets a batch wait for a file while the storage is unavailable."""
+"""Lets a batch wait for a file while the storage is unavailable.
+
+Tables and views fetch their stored files in the middle of a batch, and cannot go on without them. So the worker's thread retries,
+until it has the file, the file proves to be lost, or a rebalance or a stop needs the batch to end.
+"""
 
 import logging
 from collections.abc import Callable
@@ -14,13 +18,13 @@ log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 1.0
 ATTEMPTS_PER_WARNING = 30
-# A successor may have removed the file. Then this worker is about to notice that it has lost the partition.
+# The partition's next owner may have removed the file. Then this worker will soon notice that it has lost the partition.
 LOST_FILE_ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)
 class BatchFileWaiter:
-    """The `FileWaiter` of a worker's thread."""
+    """Fetches files for a worker's thread. ``note_progress`` keeps the wait from counting as a stall, and may raise to end it."""
 
     app: BatchApp
     note_progress: Callable[[], None]

@@ -1,6 +1,7 @@
-"""Writes a checkpoint of each new view before its first rows.
+"""Writes a checkpoint before the first rows of a view that a worker starts without `fluvial apply`.
 
-Only checkpoints say which declaration has written the rows of a table. Without one, `fluvial plan` must propose a rebuild.
+Only checkpoints say which declaration has written the rows of a view's Cassandra table. Without a checkpoint, `fluvial plan` must
+propose a rebuild.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ def list_new_steps(stage: PartitionStage, snapshot: Mapping[str, Any] | None) ->
 
 
 class FirstCheckpoints:
-    """One checkpoint in any partition suffices, so a worker with many partitions does not wait for each."""
+    """Records new views in a checkpoint. One in any partition suffices, so a worker with many does not wait for each."""
 
     def __init__(self, writer: CheckpointWriter) -> None:
         self._writer = writer
@@ -36,7 +37,10 @@ class FirstCheckpoints:
         self._recorded_steps: set[str] = set()
 
     async def record_new_steps(self, state: PartitionState) -> None:
-        """Call this before a partition's first batch, and not sooner: by then, the log is known to have no gap."""
+        """Write a checkpoint of a partition, unless one was already attempted for all of its new views.
+
+        Call this right before the partition's first batch, and not sooner: only then is the log known to have no gap.
+        """
         async with self._lock:
             if not state.new_steps <= self._recorded_steps:
                 state.checkpointed = -1

@@ -1,4 +1,8 @@
-"""Publishes the marks at which dirty views refresh, by a timer and at the end of a bounded run."""
+"""Publishes the marks at which dirty views refresh, by a timer and at the end of a bounded run.
+
+A view is dirty while it has changes that are not published. A flush asks the views of a partition's stage for the marks that are
+due, and writes these into the log. The rows follow when the worker reads the marks. A bounded run stops at the end of the log.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -27,7 +31,7 @@ class Flusher:
         context.tasks.repeat("flush", FLUSH_SECONDS, partial(context.visit_partitions, flush), "rows are held back")
 
     async def flush_if_due(self, state: PartitionState, *, starts_epochs: bool = True) -> None:
-        """Publish the marks that are due in a partition."""
+        """Publish the marks that are due in a partition. Without ``starts_epochs``, views only continue their begun work."""
         if state.stage.is_backlog and self._context.clients.clock() < state.flushed_at + BACKLOG_FLUSH_SECONDS:
             return
         async with state.lock:
@@ -42,7 +46,7 @@ class Flusher:
                 start_task(self._context.stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
 
     async def flush_at_end(self, state: PartitionState) -> dict[str, dict[str, int]]:
-        """Flush all views of a partition, and wait for Kafka. Return the ledger as of the flush."""
+        """Flush all views of a partition, and wait for Kafka. Return the outcomes of each view's records as of the flush."""
         # If the run is cancelled, the marks that views now expect must still be published.
         return await asyncio.shield(start_task(self._flush_at_end(state), state.working))
 

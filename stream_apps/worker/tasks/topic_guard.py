@@ -1,4 +1,8 @@
-"""Stop a worker whose topics are recreated or get more partitions, before it publishes a final row that lacks events."""
+"""Stop a worker whose topics are recreated or get more partitions, before it publishes a final row that lacks events.
+
+The shape of a topic is its id and its number of partitions. The worker checks the shapes by a timer, and before it processes a
+table's batch that no check covers yet. A check covers the records that were in the log before it began.
+"""
 
 import asyncio
 import logging
@@ -30,7 +34,7 @@ class TopicGuard:
         self._describe = describe
         self._clock = clock
         self._lock = asyncio.Lock()
-        # Offsets by topic and partition: the log has reached the first ones, and had the second ones before a check.
+        # By topic and partition: the highest known end of the log, and that end as it was before the last successful check.
         self._log_ends: dict[tuple[str, int], int] = {}
         self._confirmed_ends: dict[tuple[str, int], int] = {}
         self._complete_at = clock()
@@ -42,7 +46,7 @@ class TopicGuard:
         return {topic: shape.id for topic, shape in self._shapes.items()}
 
     def covers(self, batch: FetchedBatch) -> bool:
-        """Return whether the topics were unchanged after a batch had been published. One check covers a whole backlog."""
+        """Return whether a check has found the topics unchanged after a batch was written. One check covers a whole backlog."""
         return batch.next_offset <= self._confirmed_ends.get((batch.topic, batch.partition), 0)
 
     def note_fetched(self, batch: FetchedBatch) -> None:
@@ -51,7 +55,7 @@ class TopicGuard:
         self._log_ends[place] = max(batch.next_offset, batch.log_end, self._log_ends.get(place, 0))
 
     async def confirm(self, batch: FetchedBatch) -> None:
-        """Check the topics, unless a check that others have started meanwhile covers the batch. Raises like `check`."""
+        """Check the topics, unless another caller's check meanwhile covers the batch. It raises the errors of `check`."""
         self.note_fetched(batch)
         async with self._lock:
             if not self.covers(batch):
@@ -91,7 +95,7 @@ def require_same_shape(topic: str, before: TopicShape, now: TopicShape, *, since
     """Check that a topic is the same one, with the same partitions. ``since`` names the moment of ``before``.
 
     Raises:
-        CheckpointError: it is not.
+        CheckpointError: the topic was created again, or has another number of partitions.
     """
     if before.id and now.id and before.id != now.id:
         raise CheckpointError(
