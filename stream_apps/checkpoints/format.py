@@ -4,9 +4,8 @@ A snapshot (the state of a partition) has a component for each table and view, w
 is cut into blocks of rows. A compressed block is stored in one or more numbered Kafka records, called chunks.
 
 Blocks are compressed with zstd (level 1). Arrays of small integers are first shuffled (regrouped by column and byte), which
-halves their
-size in the same time. A manifest locates the blocks of a snapshot. It has a digest of itself and of every stored block, so
-damaged data is never used.
+halves their size in the same time. A manifest locates the blocks of a snapshot. It has a digest of itself and of every stored
+block, so damaged data is never used.
 
 A manifest is a header and a compressed JSON body: ``{"format": N, "manifest": [next_offset, values, arrays]}``. The header
 never changes, because some earlier releases would take another one for damage, and delete the checkpoint.

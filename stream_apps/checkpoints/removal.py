@@ -5,8 +5,8 @@ files of a table or of a view's saved rows. A sweep examines the candidates (fil
 due. A survey lists the storage to find further candidates. A lease is a record that postpones all removals.
 
 Checkpoints never depend on a clock: no worker links an unused file again. But a query may still read one, and a worker that has
-lost its partition may
-have to copy one that it has evicted. So a file must be unused for a grace period first. Longer readers hold a lease.
+lost its partition may have to copy one that it has evicted. So a file must be unused for a grace period first. Longer readers
+hold a lease.
 """
 
 import asyncio

@@ -3,8 +3,8 @@
 The marker (the file that identifies the deployment's folder) cannot tell them apart, because copies have it too.
 
 A process puts a *stamp*, a small file with the next number, into its storage, and then names it in the checkpoint topic. A
-storage
-without the newest stamp of that topic is outdated. URLs decide nothing, so machines may mount one folder at different paths.
+storage without the newest stamp of that topic is outdated. URLs decide nothing, so machines may mount one folder at different
+paths.
 
     _stamps/NUMBER-TOKEN
 

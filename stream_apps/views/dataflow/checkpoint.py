@@ -1,4 +1,8 @@
-"""The names under which a checkpoint has the arrays of each node."""
+"""The names under which a checkpoint has the arrays of each node.
+
+A dataflow runs the nodes of a view in one partition, each with a runner. This module translates between a runner's own names for
+its state and the stored ones.
+"""
 
 from typing import NamedTuple
 

@@ -2,6 +2,8 @@
 
 A first stateful node is a node with a state that reads events directly. Its frozen state is a second copy of it, which has only
 the expired events. The module `frozen` explains why.
+
+The horizon is the time before which a table's events have expired.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,6 +1,9 @@
 """The frozen state of a first stateful node: a second copy of the node, which gets each event when it expires.
 
 The node's own state mixes expired and present events. An erasure or a rebuild needs this copy to compute it again.
+
+A first stateful node is a node with a state that reads events directly. A scope is the stored rows with the same hash of their
+lookup columns, such as one group. A scope is stale if it must be computed again.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

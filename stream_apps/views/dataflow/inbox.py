@@ -1,4 +1,8 @@
-"""The input that the nodes of a view have not got yet."""
+"""The input that the nodes of a view have not got yet.
+
+A channel is one input of a partition: the table, an exchange (a repartition), or another view. The rows that the table had when
+the view began come first, in portions: as many as one refresh may process.
+"""
 
 from collections.abc import Mapping
 

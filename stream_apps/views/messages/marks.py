@@ -1,4 +1,8 @@
-"""Marks: records without a value that tell the views of a partition to do something at their offset."""
+"""Marks: records without a value that tell the views of a partition to do something at their offset.
+
+This module builds and reads the marks that refresh views, end epochs, erase an id, begin alerts, and switch over to an edited
+view.
+"""
 
 import json
 import logging

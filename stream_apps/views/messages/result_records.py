@@ -1,4 +1,8 @@
-"""Turns the changes of a view into the upserts and deletions of its result topic."""
+"""Turns the changes of a view into the upserts and deletions of its result topic.
+
+Sinks read that topic, and write its records to the view's Cassandra table. Cells are the columns of a row as Cassandra stores
+them.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace

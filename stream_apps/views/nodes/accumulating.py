@@ -1,4 +1,8 @@
-"""Runs an `Accumulate`: adds changes to the stored partial results of their groups, without DuckDB."""
+"""Runs an `Accumulate`: adds changes to the stored partial results of their groups, without DuckDB.
+
+An `Accumulate` is an aggregate that stores only its output. Partial results are the values, such as counts and sums, from which a
+group's aggregates follow and to which further rows can be added.
+"""
 
 from collections.abc import Mapping
 

@@ -6,6 +6,9 @@ In the order of the log, each batch would replace rows all over the node's state
     a a a | b b b | c c c       3 lookups, 3 changes, and one run that grows at its end
 
 So such input waits on disk until its epoch is complete. No row is published before that anyway.
+
+A scope is the stored rows with the same hash of their lookup columns, such as one group. A run is the sorted changes of one write
+to a store, or of one merge.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Runs a `ClockFilter`. Each advance of the clock starts a sweep: a visit of the stored rows whose condition may have changed."""
+"""Runs a `ClockFilter`. Each advance of the clock starts a sweep: a visit of the stored rows whose condition may have changed.
+
+A `ClockFilter` is a node that passes on the rows which meet a condition on ``now()``. Its clock is the time of the current epoch.
+"""
 
 import math
 from collections.abc import Mapping, Sequence

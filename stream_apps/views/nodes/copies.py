@@ -1,4 +1,7 @@
-"""Computes a `Map` without DuckDB if it only copies or divides columns, as the formulas after a total nearly always do."""
+"""Computes a `Map` without DuckDB if it only copies or divides columns, as the formulas after a total nearly always do.
+
+A `Map` is a node that filters, extends or multiplies each row on its own. A total is an incremental aggregate by group.
+"""
 
 import re
 from collections.abc import Mapping

@@ -1,4 +1,8 @@
-"""Runs a `DynamicFilter`. Each change of its second input starts a sweep over the rows between the old and the new bounds."""
+"""Runs a `DynamicFilter`. Each change of its second input starts a sweep over the rows between the old and the new bounds.
+
+A `DynamicFilter` is a node that compares the rows of its first input with bounds from its second input, such as a global average.
+A sweep visits the stored rows whose condition may have changed, a part of them at each refresh.
+"""
 
 from collections.abc import Mapping, Sequence
 

@@ -1,4 +1,8 @@
-"""Drops the stored rows of a node that no change can reach any more. That passes nothing on."""
+"""Drops the stored rows of a node that no change can reach any more. That passes nothing on.
+
+This happens after events have expired. A cutoff says which rows of a store go. A node is dirty while it has changes whose effect
+it has not passed on.
+"""
 
 from collections.abc import Sequence
 from functools import partial

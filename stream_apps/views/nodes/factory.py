@@ -1,4 +1,7 @@
-"""Chooses the runner of each node."""
+"""Chooses the runner of each node.
+
+A node is one operation in the plan of a view. Its runner executes it in one partition, and keeps its state.
+"""
 
 from collections.abc import Callable, Mapping
 

@@ -2,6 +2,8 @@
 
 So one lookup tells whether a key has any row, however many it has. The other rows are ordered by their ids. If the first match is
 removed, the last of them takes its place: among events, that is the newest, which a sliding window removes last.
+
+A position is the number by which a store orders the rows of one key.
 """
 
 from collections.abc import Sequence

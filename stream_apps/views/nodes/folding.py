@@ -1,4 +1,8 @@
-"""Runs a `Fold`: adds new events to the stored partial results of their groups, without DuckDB."""
+"""Runs a `Fold`: adds new events to the stored partial results of their groups, without DuckDB.
+
+A `Fold` aggregates events by key and fixed time bucket. Partial results are the values, such as counts and sums, from which a
+group's aggregates follow and to which further rows can be added.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace

@@ -4,6 +4,8 @@ A frozen join is one in which expired events keep the matches that they had.
 
 A total needs its input when it loses the row with a maximum, or nearly all of a sum of doubles. Nothing removes an expired row,
 so one *summary* for each group can stand for all of these: the partial results that the total would have of them alone.
+
+A `Total` is an incremental aggregate: counts, sums and extremes by group.
 """
 
 from collections.abc import Mapping

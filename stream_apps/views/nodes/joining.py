@@ -4,6 +4,9 @@ A pair is added with the later of its rows, and removed with the first that is r
 requires one batch at a time: the other side must not change until all matches are passed on, which can take several refreshes.
 Equal keys are matched by their hashes. For further conditions, DuckDB finds the indexes of the matching rows. The partners of a
 change are the stored rows of the other side that it may match.
+
+A `DeltaJoin` is a join on equal keys that stores only its two inputs. A portion is the bounded amount of work that one refresh
+does.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,8 @@
-"""Runs a `KeyedFilter`. When the bounds of a key move, it only computes the rows between their old and new values again."""
+"""Runs a `KeyedFilter`. When the bounds of a key move, it only computes the rows between their old and new values again.
+
+A `KeyedFilter` is a semi join that compares a value of each row with bounds: columns of the one row that has the same key in the
+second input.
+"""
 
 import numpy as np
 import pyarrow as pa

@@ -2,6 +2,8 @@
 
 The ids of the rows that are left out are part of the state. So a removal is left out exactly if its addition was, even if a
 release with other limits has added the row.
+
+A `Map` is a node that filters, extends or multiplies each row on its own.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Evaluates a `Map`: DuckDB filters the changes and computes new columns, and the other columns bypass DuckDB."""
+"""Evaluates a `Map`: DuckDB filters the changes and computes new columns, and the other columns bypass DuckDB.
+
+A `Map` is a node that filters, extends or multiplies each row on its own.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace

@@ -2,6 +2,8 @@
 
 Arrow gives every decimal 16 bytes, although one of up to 18 digits fits into 8. And the scope of a single integer key is that
 key itself, so the key needs no column of its own.
+
+A scope is the number by which a store finds the rows of a key; usually, it is a hash.
 """
 
 import numpy as np

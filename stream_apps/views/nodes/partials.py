@@ -1,4 +1,8 @@
-"""Counts, sums, extremes and variances with the meaning that they have in DuckDB, by numpy's compiled loops."""
+"""Counts, sums, extremes and variances with the meaning that they have in DuckDB, by numpy's compiled loops.
+
+Partial results are the values, such as counts and sums, from which a group's aggregates follow and to which further rows can be
+added. To fold rows is to add them to these results. The nodes that aggregate without DuckDB use these functions.
+"""
 
 from collections.abc import Mapping, Sequence, Set
 

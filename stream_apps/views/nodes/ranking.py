@@ -1,4 +1,8 @@
-"""Runs `Leaders`, a top N of events. It ranks new rows together with the stored top rows, and forgets all that do not qualify."""
+"""Runs `Leaders`, a top N of events. It ranks new rows together with the stored top rows, and forgets all that do not qualify.
+
+A scope is the stored rows with the same hash of their lookup columns, such as one group. A position is the number by which the
+store orders these rows.
+"""
 
 from collections.abc import Mapping
 

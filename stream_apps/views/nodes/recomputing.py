@@ -1,6 +1,10 @@
 """Runs a `Recompute`: stores changes, marks the output that reads them as dirty, and computes that again.
 
 A late event, an update and a deletion are all just changes. The stored output says what has to be removed.
+
+A `Recompute` is a node that stores its inputs and its output, and has a SQL statement that computes one from the other. A scope
+is the stored rows with the same hash of their lookup columns, such as one group. A position is a number that orders the rows of
+one scope, often their time. A region is a range of positions within one scope.
 """
 
 from collections.abc import Mapping, Sequence

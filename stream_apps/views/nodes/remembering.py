@@ -2,6 +2,8 @@
 
 Nothing can make a user's function deterministic. If a removal called it again, another answer or an exception would leave a wrong
 amount in a total for ever.
+
+A `Map` is a node that filters, extends or multiplies each row on its own.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,10 @@
-"""The protocol by which a dataflow runs every kind of node."""
+"""The protocol by which a dataflow runs every kind of node.
+
+A node is one operation in the plan of a view, and its runner executes it in one partition. At each refresh, the dataflow gives a
+runner the changes of its inputs, and gets the changes of its output. A runner keeps rows in stores (sorted files), and leaves
+work beyond one portion, the limit of a refresh, in queues. A node is dirty while it has changes whose effect it has not passed
+on.
+"""
 
 import math
 from abc import abstractmethod

@@ -1,4 +1,8 @@
-"""Runs a `RunningWindow`: computes the rows from the earliest change on, and takes the rest from the output before it."""
+"""Runs a `RunningWindow`: computes the rows from the earliest change on, and takes the rest from the output before it.
+
+A `RunningWindow` is a node for window functions over all earlier rows, such as running totals. A scope is the stored rows of one
+window partition. Output is dirty if it must be computed again, which happens in bounded portions.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,6 +1,9 @@
 """Takes the reading of quantile sketches out of the statement of a `Map`, in which DuckDB would run a lambda for each entry.
 
 sketch_quantile(s, 1 / sketch_count(s))       becomes     count = …,  fraction = 1 / count,  slot = …,  __middle_of_slot(slot)
+
+A `Map` is a node that filters, extends or multiplies each row on its own. A sketch is a list of entries, each with a slot (a
+narrow range of values) and a count.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,7 @@
-"""Runs the nodes that neither compute nor store anything: scans, the receiving ends of exchanges, and unions."""
+"""Runs the nodes that neither compute nor store anything: scans, the receiving ends of exchanges, and unions.
+
+A scan reads a table or another view. An exchange repartitions rows through the shuffle topic.
+"""
 
 from collections.abc import Sequence
 

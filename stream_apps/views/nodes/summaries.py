@@ -3,6 +3,8 @@
 A maximum or a top N cannot take a row back. The planner therefore only uses them for rows that only an erasure or DELETE removes,
 and that can be read again from an earlier store in the same partition. A removal makes its scope stale, until the scope has been
 computed again from that store.
+
+A scope is the stored rows with the same hash of their lookup columns, such as one group.
 """
 
 from abc import abstractmethod

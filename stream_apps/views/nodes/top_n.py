@@ -4,6 +4,9 @@ Positions follow only the first column of the order, and only if that is a numbe
 rows that tie in this column, and the stored removals before them. A shortlist is a copy of the first rows in the complete order,
 with some rows to spare. A new row joins the shortlist if it precedes the last listed row. The scope is only read again when the
 spare rows have been removed.
+
+A scope is the stored rows with the same hash of their lookup columns, such as one group. A position is the number by which the
+store orders these rows.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Runs a `Total`: adds the changes to the previous output, and only reads a group's rows if that is not enough."""
+"""Runs a `Total`: adds the changes to the previous output, and only reads a group's rows if that is not enough.
+
+A `Total` is an incremental aggregate: counts, sums and extremes by group.
+"""
 
 from collections.abc import Sequence
 from functools import cached_property

@@ -1,4 +1,9 @@
-"""A router that lacks the schema of a record guesses its task. If the task has that schema later, it checks the guess."""
+"""A router that lacks the schema of a record guesses its task. If the task has that schema later, it checks the guess.
+
+A router copies the records of a table's topic to the tasks (partitions of a task topic) that their keys belong to. It needs a
+record's schema to decode the key. A pack is a record of a task topic that holds many records of the table's own topic, its
+origin.
+"""
 
 from dataclasses import replace
 

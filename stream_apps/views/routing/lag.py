@@ -1,4 +1,7 @@
-"""Measures the lag of tasks in events. Kafka's own figure for a task topic counts packs, each of which may have thousands."""
+"""Measures the lag of tasks in events. Kafka's own figure for a task topic counts packs, each of which may have thousands.
+
+A pack is a record of a task topic that holds many records of the table's own topic, its origin.
+"""
 
 import asyncio
 from collections import Counter

@@ -8,6 +8,9 @@ their rows by time instead of by key. The run then has two layers, and the next 
 
 The older layer is halved again at the next step, and so on. A row is thus copied a logarithmic number of times, and still goes at
 the step at which it expires. The run has the same rows as without layers, so counts, merges and all output are the same too.
+
+A run is the sorted changes of one write to a store, or of one merge. A page is a part of a run: one segment (immutable rows, in
+memory or in a file) with statistics of its rows. The horizon is the time before which a table's events have expired.
 """
 
 from collections.abc import Callable, Sequence

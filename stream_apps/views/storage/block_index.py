@@ -10,6 +10,9 @@ The index lies before the footer, where other readers of Parquet do not look. A 
     `_TRAILER`
 
 The index only saves work. A file without an index, or with another magic number, is read whole.
+
+A compressed file holds a segment: immutable rows of a store. Stored rows are sorted by a key of three numbers: the scope (a hash
+of the lookup columns), the position (often a time) and the id. A region is a range of positions within one scope.
 """
 
 import struct

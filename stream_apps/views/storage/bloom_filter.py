@@ -1,4 +1,7 @@
-"""Bloom filters of 64-bit numbers. Files store them, so the bits of a number must never change."""
+"""Bloom filters of 64-bit numbers. Files store them, so the bits of a number must never change.
+
+A lookup uses the filter of a file to skip the keys that the file certainly lacks.
+"""
 
 import numpy as np
 

@@ -2,6 +2,9 @@
 
 Each worker may cut its files differently, but the portions decide what is published, and must be the same everywhere. So a
 portion ends at a key from a sample of the input, which depends only on the batches.
+
+A portion is the bounded amount of work that one refresh does. Stored rows are sorted by a key of three numbers: the scope (a hash
+of the lookup columns), the position (often a time) and the id.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,7 @@
-"""Says whose file is missing or damaged, and how to get it back."""
+"""Says whose file is missing or damaged, and how to get it back.
+
+The storage only knows the path of a lost file. This adds the table or view and the partition that need it.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

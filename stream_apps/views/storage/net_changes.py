@@ -1,4 +1,8 @@
-"""Sorts and merges the changes that a store writes. Small batches stay serialized, so that `flat_rows` can process them."""
+"""Sorts and merges the changes that a store writes. Small batches stay serialized, so that `flat_rows` can process them.
+
+To consolidate changes is to sort them, and to drop each addition that a removal cancels. A page is an immutable, sorted part of a
+store. `flat_rows` has compiled loops for rows with only simple types.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple

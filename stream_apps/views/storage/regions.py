@@ -1,4 +1,8 @@
-"""Regions, which say what a lookup reads from a store. A region is a range of positions within one scope."""
+"""Regions, which say what a lookup reads from a store. A region is a range of positions within one scope.
+
+Stored rows are sorted by a key of three numbers: the scope (a hash of the lookup columns), the position (often a time) and the
+id.
+"""
 
 from dataclasses import dataclass
 

@@ -4,6 +4,9 @@ A section has either whole runs that fit into one `PageGroup`, or one longer run
 
     runs        a  b  c  d d | e e e e e e e e e e e e | f  g
     groups      ------------   --------- --------- ---   ----
+
+A run is the sorted changes of one write to a store, or of one merge. A page is a part of a run: one segment (immutable rows, in
+memory or in a file) with statistics of its rows. A `PageGroup` is consecutive pages that searches and checkpoints treat as one.
 """
 
 from bisect import bisect_left, bisect_right

@@ -1,4 +1,8 @@
-"""A table with a primary key: each record replaces or deletes a row. Its scope and id are two hashes of that key."""
+"""A table with a primary key: each record replaces or deletes a row. Its scope and id are two hashes of that key.
+
+The scope and the id are the numbers by which the table's store sorts and finds a row. The horizon is the time before which a
+table's events have expired.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -1,4 +1,7 @@
-"""What a stored table lacks: whole records, and the older values of columns. Importing this loads neither DuckDB nor Arrow."""
+"""What a stored table lacks: whole records, and the older values of columns. Importing this loads neither DuckDB nor Arrow.
+
+It follows from the table's history, whose periods say which columns were stored and which schemas the records had at each time.
+"""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

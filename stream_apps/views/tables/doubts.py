@@ -2,6 +2,8 @@
 
 A doubt is the reason why a row may differ. It is stored with the row, so it ends when a later record settles it. It never
 influences which rows views see.
+
+An external table is copied from a topic that another system owns, such as the change data of a database.
 """
 
 from collections import Counter

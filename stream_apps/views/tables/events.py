@@ -4,6 +4,10 @@ An event's position is its time, and its id follows from its offset. Runs are on
 a run are below those of the next. If the identity includes the time, the scope is a hash of its other parts, and the rows are
 their own index. Any other identity needs a separate index, so that the files of the rows still cover short times. So do retry
 ids, from the first event that has one.
+
+An event's identity is the columns by which a repeated event is recognised. A retry id is a header by which a table recognises a
+record that was sent again. Rows are stored in the order of scope (a hash), position and id, in runs: the sorted rows of one write
+or merge.
 """
 
 from bisect import bisect_right

@@ -1,8 +1,7 @@
 """Runs a view whose plan has version 1 or 2, until it is rebuilt. All that 0.3 did differently is here.
 
 A worker of 0.3 may have published rows beyond its last checkpoint, so the next worker must repeat them exactly. 0.3 had no
-epochs,
-a shuffle topic for each view, and a copy of the table in each view. Version 2 differs only in that it begins with epochs.
+epochs, a shuffle topic for each view, and a copy of the table in each view. Version 2 differs only in that it begins with epochs.
 """
 
 from collections import defaultdict
