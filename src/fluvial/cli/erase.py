@@ -1,7 +1,7 @@
 """``fluvial erase``: delete everything that is stored under some ids.
 
 This module reads the request, shows what is stored, asks, and runs the steps of `fluvial.operations.erase` in order. An `Erasure`
-covers tables, views and archives. A `SnapshotErasure` covers the snapshots: it *outdates* them, so that a restore cannot bring
+covers tables, views and archives. A `SnapshotErasure` covers the snapshots: it "outdates" them, so that a restore cannot bring
 the id back. A `Remaining` is a place from which the id cannot be deleted at once.
 """
 

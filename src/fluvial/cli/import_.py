@@ -1,7 +1,7 @@
 """``fluvial import``: publishes events from files or from an archive to a table or topic.
 
 This module turns the options into an `ImportRequest` (how columns become fields) and `FileOptions` (how files are read), runs the
-import or its dry run, and prints the summary. To *protect* an import is to record it after a snapshot, so that it can be undone.
+import or its dry run, and prints the summary. To "protect" an import is to record it after a snapshot, so that it can be undone.
 That gives an id, which the import's records carry.
 """
 

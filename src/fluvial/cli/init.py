@@ -1,7 +1,7 @@
 """``fluvial init`` creates topics, schemas, tables and permissions; ``fluvial compile`` compiles the services' loops in advance.
 
-Provisioning reports a *finding* for each object: that it was created, altered or verified, or how it differs from its
-declaration. *Rights* are the Kafka ACLs and Cassandra grants of a service, and its *role* is the user that gets them.
+Provisioning reports a "finding" for each object: that it was created, altered or verified, or how it differs from its
+declaration. "Rights" are the Kafka ACLs and Cassandra grants of a service, and its "role" is the user that gets them.
 """
 
 import json

@@ -1,6 +1,6 @@
 """``fluvial keys``: add, list and revoke the API keys of gateways and of the API, in the file ``gateway.keys_file``.
 
-A key's *prefix* restricts it to the ids that begin with it. Such a key can only read views and tables that are kept *by id*,
+A key's "prefix" restricts it to the ids that begin with it. Such a key can only read views and tables that are kept "by id",
 which means that their key starts with the id. In this module, ``tables`` are the values of ``--read``.
 """
 

@@ -1,4 +1,4 @@
-"""Prints *notices*: the planner's warnings about declarations that are valid, but may not do what their author expects.
+"""Prints "notices": the planner's warnings about declarations that are valid, but may not do what their author expects.
 
 A command prints only the notices about the tables and views that it creates or changes, or that it was asked about.
 """

@@ -1,7 +1,7 @@
 """What several commands share: Typer options, parsers for paths and archive URLs, and the handling of a query.
 
 `QueryRequest` has the arguments of ``fluvial query`` or ``fluvial plot``. The functions after it turn such a request into a query
-of a view's Cassandra table, read the rows, and explain an empty result. A *place* is a local directory or the URL of an object
+of a view's Cassandra table, read the rows, and explain an empty result. A "place" is a local directory or the URL of an object
 store.
 """
 

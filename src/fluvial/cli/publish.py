@@ -1,6 +1,6 @@
 """Commands that publish events: ``fluvial push`` and ``feed``.
 
-``push`` sends lines of JSON to a gateway through the device client, which buffers them in a file. The client's *position* is the
+``push`` sends lines of JSON to a gateway through the device client, which buffers them in a file. The client's "position" is the
 number of the last line that it has stored. ``feed`` follows a social network, and publishes directly to Kafka.
 """
 

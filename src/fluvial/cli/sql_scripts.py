@@ -1,6 +1,6 @@
 """Runs a text of ``fluvial sql`` that may write (``INSERT``, ``DELETE``), or may have several statements.
 
-Before a write, the table is *protected*: the write is recorded after a snapshot, so that it can be undone. The resulting
+Before a write, the table is "protected": the write is recorded after a snapshot, so that it can be undone. The resulting
 `Protection` has the id that the write's records carry, and a note that tells the user how to undo it. If there is no way back, a
 ``DELETE`` needs the user's consent.
 """

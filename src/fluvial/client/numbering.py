@@ -2,7 +2,7 @@
 
 The client numbers each event, so that a table can tell a duplicate from a second event with equal values. `Client.send` does not
 wait for the network, so the buffer appends the number as the last JSON field without knowing the table. The sender learns from
-the reasons of rejections which *form* the table needs: the "whole" number, a "short" one of 31 bits, or none ("omitted"). A
+the reasons of rejections which "form" the table needs: the "whole" number, a "short" one of 31 bits, or none ("omitted"). A
 rejected event is not stored, so it can be sent again in another form.
 """
 

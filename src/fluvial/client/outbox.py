@@ -1,7 +1,7 @@
 """The client's buffer: events that are not acknowledged yet, in an SQLite file that outlives the process.
 
 `Outbox` is the queue, which the caller fills and the sender's thread empties, and `BufferFile` its database. The table ``facts``
-has counters and other single numbers by name. A *reserve* file next to the database only occupies disk space. It is deleted when
+has counters and other single numbers by name. A "reserve" file next to the database only occupies disk space. It is deleted when
 the disk is full, so that acknowledged events can still be removed.
 """
 

@@ -1,7 +1,7 @@
 """Sends batches from the buffer to a gateway: one at a time, in order, until each is acknowledged.
 
-A batch is *settled* once the gateway has accepted or rejected each of its events. Until then it is sent again unchanged, with the
-same idempotency key, so that it is not stored twice. A topic that the gateway refuses is *held* back for a while, so that other
+A batch is "settled" once the gateway has accepted or rejected each of its events. Until then it is sent again unchanged, with the
+same idempotency key, so that it is not stored twice. A topic that the gateway refuses is "held" back for a while, so that other
 topics go on. Each event has a number, and `Numbering` adapts its form to the table.
 """
 

@@ -1,6 +1,6 @@
 """`Fluvial`: the class with which another Python program provisions a deployment, publishes, runs the services, and queries.
 
-An object has two catalogs: ``catalog`` follows from the program's own declaration, and the *applied* one from what is deployed.
+An object has two catalogs: ``catalog`` follows from the program's own declaration, and the "applied" one from what is deployed.
 They differ while an edit waits for ``fluvial apply``; publishing and queries then use the applied one.
 """
 

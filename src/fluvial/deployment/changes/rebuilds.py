@@ -1,6 +1,6 @@
 """Creates the entry of the deployment record that tells workers to compute a view again.
 
-A *digest* is a hash of a view's plan. The entry has the new digest and the replaced ones, by which an old declaration of the view
+A "digest" is a hash of a view's plan. The entry has the new digest and the replaced ones, by which an old declaration of the view
 can be recognised later.
 """
 

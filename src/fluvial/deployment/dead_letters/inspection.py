@@ -1,7 +1,7 @@
 """The details of a dead letter: its payload, decoded as far as possible, and whether it would be accepted now.
 
 The commands of `fluvial dead-letters` use this. The record is decoded and validated by the current schemas and settings, as a
-worker would do it. A *datum* is one Avro value without the schema id before it. The partial decoder, which is for people and not
+worker would do it. A "datum" is one Avro value without the schema id before it. The partial decoder, which is for people and not
 for workers, limits every value by the available bytes, and lists and nesting by constants, so that hostile data cost nothing.
 """
 

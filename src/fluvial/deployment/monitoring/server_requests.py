@@ -1,6 +1,6 @@
 """Asks the servers repeatedly and in parallel, and tells a slow server from one that is down.
 
-The observer behind `fluvial status` and the API uses this. A *query* is a function that reads one server's state. If it is late
+The observer behind `fluvial status` and the API uses this. A "query" is a function that reads one server's state. If it is late
 or times out, a quick probe of the server's address decides whether the server is down or only slow.
 """
 

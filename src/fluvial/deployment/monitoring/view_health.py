@@ -1,6 +1,6 @@
 """Gives each view one state for `fluvial status`, such as "paused", "behind" or "ok".
 
-The state follows from what the checkpoints say about the view, and from its *freshness*: the time through which Cassandra has all
+The state follows from what the checkpoints say about the view, and from its "freshness": the time through which Cassandra has all
 its rows, what it is waiting for, and for how long the observer has seen it wait. A view that seems late is first "waiting", and
 only "behind" once that has lasted for `SETTLE_SECONDS`. A view's *lag* is the delay that its declaration allows.
 """

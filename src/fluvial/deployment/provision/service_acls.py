@@ -1,6 +1,6 @@
 """Compares Kafka's ACLs with what the services need, so that commands can report a missing permission before it stops a service.
 
-fluvial does not record which Kafka user (*principal*) runs which service. So a principal counts as a worker if it may join the
+fluvial does not record which Kafka user ("principal") runs which service. So a principal counts as a worker if it may join the
 workers' group and write their checkpoints, and as a sink if it may join the sinks' group.
 """
 

@@ -1,7 +1,7 @@
 """Create the keyspace and the tables of views where they are missing, and compare existing ones.
 
 `fluvial init` and `fluvial apply` use this. The table of a view is described by a `TableSpec`, whose ``note`` is the view's
-layout in the table's comment. The tables that every deployment has come from the shipped ``.cql`` files, the *migrations*. These
+layout in the table's comment. The tables that every deployment has come from the shipped ``.cql`` files, the "migrations". These
 are applied once each, and their checksums are recorded. A keyspace may also have the records of files that no longer exist, which
 are ignored.
 """

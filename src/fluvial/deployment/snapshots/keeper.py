@@ -1,6 +1,6 @@
 """Takes and removes the snapshots in ``storage.url``, for workers and commands.
 
-A snapshot shares the files of stored rows with the checkpoints. It keeps them from deletion as a checkpoint does, by *links*:
+A snapshot shares the files of stored rows with the checkpoints. It keeps them from deletion as a checkpoint does, by "links":
 records in the checkpoint topic that list files in use. So workers need not look at snapshots before they remove files. The folder
 of snapshots is authoritative: missing links are written again, and those without a snapshot are deleted.
 

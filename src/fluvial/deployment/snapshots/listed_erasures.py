@@ -1,7 +1,7 @@
 """Remembers erasures for good, so that an import of an archive can repeat them.
 
 An archive that `fluvial erase` was not given keeps the erased ids, and may end before the erasure's marks in the log. Kafka
-deletes these marks in time. So each erasure is also added to *the list*, the compacted topic that names all erased records, with
+deletes these marks in time. So each erasure is also added to "the list", the compacted topic that names all erased records, with
 salted hashes of the ids. All functions block, and raise a `TransportError` if Kafka fails.
 """
 

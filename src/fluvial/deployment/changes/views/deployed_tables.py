@@ -5,8 +5,8 @@ only be in a seed (the first checkpoint of a rebuild), in a table list (a JSON c
 in private copies (rows that views with an old plan have stored for themselves).
 
 In this module, the type `Snapshot` and the attribute ``snapshots`` mean the loaded content of one partition's checkpoint. It has
-a *component* with the state of each table and view, and its *manifest* is its index without the arrays. "A snapshot" in prose is
-what users restore, or return to with an *undo*. A routed table has two topics: producers write to the *origin*, and workers read
+a "component" with the state of each table and view, and its "manifest" is its index without the arrays. "A snapshot" in prose is
+what users restore, or return to with an "undo". A routed table has two topics: producers write to the *origin*, and workers read
 the task topic. In division 0, there is no router, and workers read the origin.
 """
 

@@ -1,11 +1,11 @@
 """Lets a view continue with the plan with which it has begun, even if the planner would now give it another one.
 
-A *version* of a view is the view with one of its possible plans, and is identified by that plan's digest. A rebuild records the
+A "version" of a view is the view with one of its possible plans, and is identified by that plan's digest. A rebuild records the
 digest. For other views, the first worker records the digest that their checkpoints show. So a partition that has lost its
 checkpoint computes the same rows again.
 
 This module also chooses a plan with which a view can share the work of running views, and advises of better plans. A view's
-*parts* are the plans that it needs: those of the views that it reads (*scans*), and last its own.
+"parts" are the plans that it needs: those of the views that it reads ("scans"), and last its own.
 """
 
 import logging

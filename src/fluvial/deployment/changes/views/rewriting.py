@@ -1,8 +1,8 @@
 """Copies the rows of a stored table into new files during a rebuild: under an edited declaration, or into other partitions.
 
-Rows are copied in batches. A table of events gives each event an id, whose *number* follows from the event's offset. Events that
-move to another partition are *renumbered* with negative offsets. A changing table stores the newest *version* of each key, which
-may be a deletion. With change data from a database, it also stores the newest *truncation* (``TRUNCATE``) of the source.
+Rows are copied in batches. A table of events gives each event an id, whose "number" follows from the event's offset. Events that
+move to another partition are "renumbered" with negative offsets. A changing table stores the newest "version" of each key, which
+may be a deletion. With change data from a database, it also stores the newest "truncation" (``TRUNCATE``) of the source.
 """
 
 import heapq

@@ -1,11 +1,11 @@
-"""Decides which stored rows and records make up a *routed* table after a change, and what it lacks then.
+"""Decides which stored rows and records make up a "routed" table after a change, and what it lacks then.
 
 `fluvial plan` and `fluvial apply` both use this. Producers write to the table's own topic, the *origin*. A router copies the
 records in *packs* to the task topic, which has one partition for each task. So each task consists of its stored rows, then its
 *tail* (the rest of its partition of the task topic), and then its further records in the origin.
 
 A tail only adds marks, and records that the origin has lost. So a task can do without its tail: deletions and erasures, together
-called *corrections*, also leave marks in the origin, from which they can be repeated.
+called "corrections", also leave marks in the origin, from which they can be repeated.
 """
 
 import asyncio

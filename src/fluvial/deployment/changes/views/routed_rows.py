@@ -1,4 +1,4 @@
-"""Computes the rows of a *routed* table before and after a change, in local files, for `fluvial plan` and `fluvial apply`.
+"""Computes the rows of a "routed" table before and after a change, in local files, for `fluvial plan` and `fluvial apply`.
 
 Producers write to the table's own topic, the *origin*. A router copies the records in *packs* to the task topic, which has one
 partition for each task. A task consists of its stored rows, its *tail* (the unread rest of its partition), and its further

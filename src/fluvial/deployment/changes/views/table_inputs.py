@@ -1,8 +1,8 @@
 """Decides which stored rows and which records make up a table after a change, and what the table lacks then.
 
 `fluvial plan` and `fluvial apply` both use this. Each partition keeps its stored rows up to some offset, and reads the records
-from there on from Kafka or the archive. The table's *recipe* has the plan's decisions, such as whether to read the log again. A
-partition's *history* says which columns it has stored in which *periods*, how many records it has missed, and where deletions
+from there on from Kafka or the archive. The table's "recipe" has the plan's decisions, such as whether to read the log again. A
+partition's "history" says which columns it has stored in which "periods", how many records it has missed, and where deletions
 are. The *origin* is the topic that producers write. Here it is also the log that workers read; `RoutedInputs` handles tables with
 a router between the two.
 """

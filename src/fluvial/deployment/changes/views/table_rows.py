@@ -3,7 +3,7 @@
 `TableInputs` has decided which stored rows to keep and which records to read again. This module converts the kept rows to the
 edited declaration, and passes the records through the same stage that a worker uses. Each record is decoded as the table was
 declared when the record was written. A plan only counts the differences, and `fluvial apply` stores the result as seeds. The
-*previous* partitions are those that the rows are stored in; `TableRows.redistribute` moves them into new ones.
+"previous" partitions are those that the rows are stored in; `TableRows.redistribute` moves them into new ones.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Converts rows of a table from a previous declaration to the present one, when a table is edited. It performs no I/O.
 
 It renames columns, casts values, fills in defaults, and finds the rows that break a new constraint. Plans use it to count what an
-edit would lose, and rebuilds to write the new rows. In a changing table, a row can also be a *deletion*, which removes its key.
+edit would lose, and rebuilds to write the new rows. In a changing table, a row can also be a "deletion", which removes its key.
 """
 
 import json
