@@ -131,6 +131,8 @@ def infer_layout(
         text = best.rows[best.header].decode()
     except UnicodeDecodeError:
         raise ImportFileError(f"{path}: the header is {NOT_UTF8}", hint=encoding_hint(file)) from None
+    if delimiter is None and best.width == 1:
+        _refuse_aligned_columns(best, path)
     header = [re.sub(r"\s*[\r\n]\s*", " ", name) for name in split_cells(text, best.delimiter)]
     if best.width == len(header) + 1 and _rows_end_with_empty_cell(best, best.header + 1):
         header.append("")
@@ -168,6 +170,22 @@ def infer_layout(
     )
 
 
+def _refuse_aligned_columns(reading: _Reading, path: Path) -> None:
+    """Refuse a file without delimiters if spaces separate its columns, because each line would become a single text."""
+    header, *rows = (split_cells(row.decode(errors="replace").strip(), " ") for row in reading.rows[reading.header :])
+
+    def has_columns(cells: Sequence[str]) -> bool:
+        # A date and its time of day are one value, whose name may have two words as well.
+        is_one_time = bool(_DATE.fullmatch(" ".join(cells))) and ":" in cells[-1]
+        return len(cells) >= len(header) > 1 and any(map(_is_value, cells)) and not is_one_time
+
+    if 2 * sum(map(has_columns, rows)) > len(rows):
+        raise ImportFileError(
+            f"{path}: the columns seem to be separated by spaces",
+            hint="add --delimiter ' '; if the file has only one column, add --delimiter ','",
+        )
+
+
 def _require_one_header(reading: _Reading, header: Sequence[str], units: int, path: Path) -> None:
     """Refuse a file whose column names may also be in another row, because its columns could get wrong names."""
     end = min(len(reading.rows), reading.header + MAX_TITLE_ROWS)
@@ -188,9 +206,17 @@ def _require_one_header(reading: _Reading, header: Sequence[str], units: int, pa
     # Merged cells and pivot tables leave empty or equal names, which a neighbouring row completes.
     names = list(dropwhile(str.isspace, [name or " " for name in reversed(header)]))
     is_incomplete = " " in names[:-1] or len(set(names)) < len(names)
-    for row in (reading.header - 1, reading.header + 1 + units) if is_incomplete and dated_columns else ():
-        cells = list(filter(None, reading.cells(row))) if row >= 0 else []
-        if len(cells) > 1 and cells[0] not in _ANNOTATIONS and not any(map(_is_value, cells)):
+    for row in sorted({reading.header - 1, reading.header + 1, reading.header + 1 + units}):
+        cells = list(filter(None, reading.cells(row))) if 0 <= row < len(reading.rows) else []
+        has_units = reading.header < row <= reading.header + units and any(map(known_unit, cells))
+        if (
+            is_incomplete
+            and dated_columns
+            and not has_units
+            and len(cells) > 1
+            and cells[0] not in _ANNOTATIONS
+            and not any(map(_is_value, cells))
+        ):
             lines = sorted((reading.line[reading.header], reading.line[row]))
             raise ImportFileError(
                 f"{path}: the column names seem to be spread over lines {lines[0]} and {lines[1]}",

@@ -221,6 +221,7 @@ def test_columns_with_the_same_or_no_name_can_be_used(tmp_path: Path) -> None:
         "room,hall,hall,cellar,cellar\ntime,temp,hum,temp,hum",
         ",temp,hum,temp,hum\nroom,hall,hall,cellar,cellar\ntime,,,,",
         ",hall,hall,cellar,cellar\n,temp,hum,temp,hum",
+        "time,hall,hall,cellar,attic\n,temp,hum,co2,light",
     ],
 )
 def test_column_names_in_several_lines_are_refused(tmp_path: Path, header: str) -> None:
@@ -228,6 +229,24 @@ def test_column_names_in_several_lines_are_refused(tmp_path: Path, header: str) 
     path.write_text(f"{header}\n{TIME},21.4,48,12.1,71\n")
     with pytest.raises(ImportFileError, match=r"the column names .*--header-line"):
         CsvFile(InputFile.at(path))
+
+
+@pytest.mark.parametrize(
+    "text", ["id   name\n1    ann\n22   bob\n", "day  n\n2026-01-01  3\n", f'"time" "n"\n"1" "{TIME}" 3\n']
+)
+def test_columns_that_spaces_separate_are_not_read_as_one(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "f.txt"
+    path.write_text(text)
+    with pytest.raises(ImportFileError, match=r"separated by spaces.*--delimiter ' '"):
+        CsvFile(InputFile.at(path))
+    assert len(CsvFile(InputFile.at(path), " ").available()) == 2
+
+
+@pytest.mark.parametrize("text", ["event time\n2026-01-01 08:00:00\n", "full name\nAnn Lee\n", "user id\n7\n"])
+def test_a_single_column_may_have_spaces(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "f.txt"
+    path.write_text(text)
+    assert CsvFile(InputFile.at(path)).available() == text.splitlines()[:1]
 
 
 def test_row_names_of_r_do_not_shift_the_columns(tmp_path: Path) -> None:
