@@ -274,12 +274,12 @@ def test_the_shop_example_only_reads_the_topics_of_its_services(secured: Secured
     with ExitStack() as running:
         services = [running.enter_context(secured.commands(s, **shop).started(s)) for s in ("copier", "worker", "sink")]
 
-        def has_alert() -> bool:
+        def has_unpaid_orders() -> bool:
             assert [service.args for service in services if service.poll() is not None] == []
-            alerts = secured.commands("api", **shop).run("alerts", "list", "--from", "2026-03-01", "--to", "2026-03-06")
-            return "Hamburg" in alerts.out
+            hours = secured.commands("api", **shop).run("sql", "SELECT store FROM store_hour WHERE unpaid > 3")
+            return "Hamburg" in hours.out
 
-        until(has_alert, 600, "the unpaid orders raise an alert")
+        until(has_unpaid_orders, 600, "the copied orders and payments are joined")
         assert "example-orders" in secured.commands("status", **shop).run("status", "--all").out
     copier = secured.settings("copier").kafka
     with pytest.raises(TransportError, match="authorization failed"):

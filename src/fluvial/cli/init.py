@@ -144,7 +144,7 @@ def _create_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]
 
     acls = create_acls(admin_client(settings.kafka), needed)
     with connected(settings.cassandra, "write") as session:
-        grants = grant_permissions(session, settings.cassandra.keyspace, needed)
+        grants = grant_permissions(settings, session, needed)
     return f"{acls} Kafka ACLs and {grants} Cassandra permissions are in place."
 
 

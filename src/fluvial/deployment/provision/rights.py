@@ -29,7 +29,8 @@ from fluvial.base.transport.deployment import deployment_topic
 from fluvial.base.transport.erased import ERASED_TOPIC
 from fluvial.base.transport.lease_topic import name_lease_topic
 from fluvial.deployment.provision.key_fingerprints import FINGERPRINTS_TOPIC
-from fluvial.deployment.provision.tables import DDL_SECONDS, CqlSession
+from fluvial.deployment.provision.table_grants import add_pending_grants
+from fluvial.deployment.provision.tables import DDL_SECONDS, CqlSession, TableDefinitions
 from fluvial.deployment.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
 from fluvial.errors import ProvisioningError
 from fluvial.producers.convert.privacy import DELETIONS, fields_of_topic
@@ -414,23 +415,32 @@ def create_acls(admin: AdminClient, rights: Sequence[tuple[str, ServiceRights]])
     return len(bindings)
 
 
-def grant_permissions(session: CqlSession, keyspace: str, rights: Sequence[tuple[str, ServiceRights]]) -> int:
+def grant_permissions(settings: Settings, session: CqlSession, rights: Sequence[tuple[str, ServiceRights]]) -> int:
     """Grant Cassandra's permissions to some roles; return their number. Missing roles are created without login.
+
+    The table of a view that is not applied yet does not exist. Its grants are recorded, and `fluvial apply` makes them.
 
     Raises:
         ProvisioningError: Cassandra has no authorizer, or the user may not change roles.
     """
+    keyspace = settings.cassandra.keyspace
     granted = 0
+    postponed: dict[str, dict[str, list[str]]] = {}
     try:
+        definitions = TableDefinitions(session, keyspace)
         for role, r in rights:
             if r.grants:
                 session.execute(f"CREATE ROLE IF NOT EXISTS {quote_name(role)}", timeout=DDL_SECONDS)
             for grant in r.grants:
-                session.execute(_statement(grant, role, keyspace), timeout=DDL_SECONDS)
+                if grant.table is None or definitions.find(grant.table):
+                    session.execute(_statement(grant, role, keyspace), timeout=DDL_SECONDS)
+                else:
+                    postponed.setdefault(grant.table, {}).setdefault(grant.permission, []).append(role)
                 granted += 1
     except DRIVER_ERRORS as e:
         raise ProvisioningError(
             f"cannot grant Cassandra's permissions: {e}",
             hint="this needs a role that may create and authorize roles, and CassandraAuthorizer",
         ) from None
+    add_pending_grants(settings, postponed)
     return granted

@@ -1,6 +1,6 @@
-"""Keeps the grants of a table that is replaced: Cassandra revokes all permissions on a dropped table.
+"""Keeps the grants of a table while it does not exist, because Cassandra cannot: before its creation, and while it is replaced.
 
-They are recorded in the deployment topic before the drop, so that the next command grants them if this one is killed.
+They are recorded in the deployment topic, so that `fluvial apply` makes them, even if an earlier command was killed.
 All functions block, and raise `FluvialError` or the errors of the driver.
 """
 
@@ -67,11 +67,19 @@ def record_grants(settings: Settings, session: CqlSession, table: str) -> None:
             error,
         )
         return
-    pending = read_pending_grants(settings)
-    for permission, roles in pending.get(table, {}).items():
-        grants[permission] = sorted({*grants.get(permission, ()), *roles})
-    if grants:
-        _write_pending_grants(settings, {**pending, table: grants})
+    add_pending_grants(settings, {table: grants})
+
+
+def add_pending_grants(settings: Settings, further: PendingGrants) -> None:
+    """Record grants that `restore_grants` will make."""
+    if not any(further.values()):
+        return
+    pending = {table: dict(grants) for table, grants in read_pending_grants(settings).items()}
+    for table, grants in further.items():
+        for permission, roles in grants.items():
+            recorded = pending.setdefault(table, {})
+            recorded[permission] = sorted({*recorded.get(permission, ()), *roles})
+    _write_pending_grants(settings, pending)
 
 
 def read_pending_grants(settings: Settings) -> PendingGrants:
@@ -102,7 +110,7 @@ def _grant(session: CqlSession, permission: str, table: str, role: str) -> None:
         log.warning("cannot repeat `%s`: %s", statement, error)
     except Unauthorized as error:
         raise ProvisioningError(
-            f"cannot repeat `{statement}` after the table was replaced: {error}",
+            f"cannot run `{statement}` for the new table: {error}",
             hint="run `fluvial apply` again, as a role with AUTHORIZE on that table",
         ) from None
 

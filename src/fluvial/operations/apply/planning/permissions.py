@@ -57,7 +57,7 @@ def list_missing_permissions(settings: Settings, catalog: Catalog, plan: ChangeP
     with suppress(KafkaRequestError):
         missing += find_unusable_topics(settings, catalog, request_acls(KafkaAdmin.connect(settings.kafka)))
     if settings.cassandra.username is not None:
-        # `fluvial apply` itself restores the grants of a table that it was replacing.
+        # `fluvial apply` itself makes the recorded grants of a table that it creates or replaces.
         tables = (changed_names & catalog.results.keys()) - read_pending_grants(settings).keys()
         with (
             cassandra_errors(),

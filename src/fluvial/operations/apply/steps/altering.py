@@ -101,7 +101,7 @@ class CreateWhatIsMissing(Step[Run]):
             recorded = read_recorded_schemas(s)
             settled_topics = list_settled_topics(catalog, self.unchanged_names, recorded, s.clients.now_ms())
         report = provision(s.kafka, s.registry, s.cassandra, s.worker.group, catalog, settled_topics)
-        if pending_grants := read_pending_grants(s):  # an earlier run was interrupted while it replaced a table
+        if pending_grants := read_pending_grants(s):  # of new tables, or of one that an interrupted run was replacing
             with cassandra_errors(), connected(s.cassandra, "write") as session:
                 restore_grants(s, session, pending_grants)
         altered_names = {*self.altered_names, *(one.name for one in catalog.views if run.deployment.is_held(one.name))}
