@@ -133,7 +133,9 @@ class _Inference:
         return FileContent(self._time, *self._select_timed_rows(self._others, self._time), self._request, self._notes)
 
     def infer(self, name: str) -> InferredTable:
-        time, types, others = self._time, self._types, self._others
+        time = self._time
+        types = self._types
+        others = self._others
         table = SqlTable(name, name, ())
         key = choose_primary_key(list_labels(others), name)
         is_date = time is not None and [types[path] for path in time.columns] == ["DATE"]

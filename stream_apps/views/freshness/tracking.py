@@ -95,10 +95,14 @@ class _Probe:
 
 def _thin_out(probes: Sequence[_Probe]) -> list[_Probe]:
     """Make room for one more probe, by dropping those with the closest neighbours. So the rest cover the whole wait evenly."""
-    kept = list(probes)
-    while len(kept) >= MAX_PROBES:
-        del kept[min(range(1, len(kept) - 1), key=lambda number: kept[number + 1].time_ms - kept[number - 1].time_ms)]
-    return kept
+    remaining = list(probes)
+
+    def measure_gap_ms(number: int) -> int:
+        return remaining[number + 1].time_ms - remaining[number - 1].time_ms
+
+    while len(remaining) >= MAX_PROBES:
+        del remaining[min(range(1, len(remaining) - 1), key=measure_gap_ms)]
+    return remaining
 
 
 class FreshnessTracker:

@@ -11,6 +11,7 @@ import numpy as np
 
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.changes import starts_of
+from fluvial.stream_apps.views.storage.hashing import DAY_US
 from fluvial.stream_apps.views.storage.net_changes import NetChanges
 from fluvial.stream_apps.views.storage.runs import Page, choose_block_rows, compute_statistics
 from fluvial.stream_apps.views.storage.segments import Segment
@@ -24,8 +25,6 @@ SERIES_ROWS = 4
 SERIES_BLOCK_SCALE = 4
 # With fewer rows in a block, beginning its data pages takes longer than compressing their values.
 SHORT_BLOCK_ROWS = 256
-# A page whose times are less than a day apart is only searched by the events that are late by about its age.
-BRIEF_SPAN_US = 24 * 3_600_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +59,8 @@ class PageWriter:
         scopes, positions, _ = changes.keys
         span_us = int(positions.max()) - int(positions.min())
         has_series = SERIES_ROWS * np.count_nonzero(starts_of(scopes)) <= changes.rows
-        if has_series or (self.has_hidden_series and 0 < span_us < BRIEF_SPAN_US):
+        # A page whose times are less than a day apart is only searched by the events that are late by about its age.
+        if has_series or (self.has_hidden_series and 0 < span_us < DAY_US):
             return None if self.keeps_series_whole else SERIES_BLOCK_SCALE * block_rows
         # With several times, most of these rows are of past windows, which only late events look up.
         return SERIES_BLOCK_SCALE * block_rows if span_us and block_rows < SHORT_BLOCK_ROWS else block_rows

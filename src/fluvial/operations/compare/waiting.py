@@ -47,9 +47,8 @@ class DeployedProgress:
             while not is_reached():
                 if settings.clients.clock() >= deadline:
                     return False
-                announcer.announce_topics(
-                    self._result_topics
-                )  # the deployed version may have a lag that the edit removes
+                # The deployed version may have a lag that the edit removes.
+                announcer.announce_topics(self._result_topics)
                 settings.clients.sleep(next(pauses))
         return True
 
