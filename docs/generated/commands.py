@@ -1,6 +1,7 @@
 """The reference of commands, generated from their functions."""
 
 import inspect
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,21 +19,24 @@ HEAD = f"""{NOTE}
 
 # Commands
 
-`fluvial COMMAND --help` shows the same text. Data goes to stdout, progress and logs to stderr.
-If an option has two names, both work.
+This page has the purpose, examples and all options of each command. `fluvial COMMAND --help` also explains how the command
+works. Data goes to stdout, and progress and logs go to stderr. An argument in brackets is optional, and an argument or option
+with … can be repeated.
 
 | exit code | meaning |
 |---|---|
 | 0 | done; also a service that was stopped with Ctrl-C or SIGTERM |
-| 1 | failed; `init`, `status`, `doctor` and `audit`: something is wrong; `compare`: rows differ |
+| 1 | failed; `init`, `status`, `doctor`, `ledger` and `audit`: something is wrong; `compare`: rows differ |
 | 2 | invalid arguments; `audit`: nothing could be verified |
-| 3 | `apply`, `up`, `storage restore`, `erase`, `archive`: not finished. `replay`, `promote`: no sink has written the rows |
+| 3 | `apply`, `up`, `storage restore`, `erase`, `archive`: not finished |
 | 3 | `import`, `feed ndjson`: a part of the input is left out, and the rest is published |
 | 130 | interrupted with Ctrl-C |
 """
 METAVARS = {str: "TEXT", int: "INTEGER", float: "NUMBER", Path: "PATH"}
 # Fewer equal options are easier to read twice than to look up.
-MIN_SHARED_OPTIONS = 4
+MIN_SHARED_OPTIONS = 2
+# An option is described at the top of the page if so many commands describe it in the same words.
+MIN_COMMANDS_OF_COMMON_OPTION = 4
 
 
 @dataclass(frozen=True)
@@ -43,9 +47,9 @@ class Command:
     function: Callable[..., Any]
 
     @property
-    def description(self) -> str:
-        """The help text without its examples."""
-        return self._parts()[0].strip()
+    def summary(self) -> str:
+        """The first line of the help text."""
+        return self._parts()[0].partition("\n")[0]
 
     @property
     def examples(self) -> list[str]:
@@ -72,17 +76,38 @@ def _commands(app: Typer, group: str) -> Iterator[Command]:
 
 def page() -> str:
     """Return the page."""
-    lines = [HEAD]
+    rows_by_command = {command: list(_rows(command.function)) for command in commands()}
+    common_rows = _find_common_options([row for rows in rows_by_command.values() for row in rows])
+    lines = [HEAD, "## Common options\n", *_table(common_rows)]
     described_rows: dict[str, list[str]] = {}
-    for command in commands():
-        rows = list(_rows(command.function))
+    for command, all_rows in rows_by_command.items():
+        rows = [row for row in all_rows if row not in common_rows]
         other_name, shared_rows = _find_shared_options(rows, described_rows)
         described_rows[command.name] = [row for row in rows if row not in shared_rows]
-        lines += _section(command, described_rows[command.name])
-        if shared_rows:
-            options = ", ".join(f"`{row.split('`')[1]}`" for row in shared_rows)
-            lines.append(f"As in [`fluvial {other_name}`](#fluvial-{other_name.replace(' ', '-')}): {options}.\n")
+        references = [
+            *_refer(shared_rows, f"As in [`{other_name}`](#fluvial-{other_name.replace(' ', '-')})."),
+            *_refer([row for row in all_rows if row in common_rows], "See [above](#common-options)."),
+        ]
+        lines += _section(command, described_rows[command.name] + references)
     return "\n".join(lines)
+
+
+def _find_common_options(rows: Sequence[str]) -> list[str]:
+    """Return the rows of the options that many commands have. A name with several meanings gets its most frequent one."""
+    common: dict[str, str] = {}
+    for row, count in Counter(rows).most_common():
+        if row.startswith("| `--") and count >= MIN_COMMANDS_OF_COMMON_OPTION:
+            common.setdefault(_name(row), row)
+    return list(common.values())
+
+
+def _name(row: str) -> str:
+    return row.split("`")[1]
+
+
+def _refer(rows: Sequence[str], reference: str) -> list[str]:
+    """Return one row that stands for some options which are described elsewhere, if there are any."""
+    return [f"| {', '.join(f'`{_name(row)}`' for row in rows)} | {reference} |"] if rows else []
 
 
 def _find_shared_options(rows: Sequence[str], described_rows: Mapping[str, Sequence[str]]) -> tuple[str, list[str]]:
@@ -95,15 +120,15 @@ def _find_shared_options(rows: Sequence[str], described_rows: Mapping[str, Seque
 
 def _section(command: Command, rows: Sequence[str]) -> Iterator[str]:
     yield f"## fluvial {command.name}\n"
-    yield f"{command.description}\n"
+    yield f"{command.summary}\n"
     yield "```console"
     yield from (f"$ {example}" for example in command.examples)
     yield "```\n"
-    if rows:
-        yield "| argument or option | meaning |"
-        yield "|---|---|"
-        yield from rows
-        yield ""
+    yield from _table(rows)
+
+
+def _table(rows: Sequence[str]) -> list[str]:
+    return ["| parameter | meaning |", "|---|---|", *rows, ""] if rows else []
 
 
 def _rows(function: Callable[..., Any]) -> Iterator[str]:
@@ -116,16 +141,16 @@ def _rows(function: Callable[..., Any]) -> Iterator[str]:
             continue
         plain, many = _plain(kind)
         if isinstance(info, ArgumentInfo):
-            required = parameter.default is inspect.Parameter.empty
-            shown = f"`{(info.metavar or name).upper().rstrip('.')}`{' …' if many else ''}{'' if required else ' (optional)'}"
+            shown = f"`{(info.metavar or name).upper().rstrip('.')}`{'…' if many else ''}"
+            shown = shown if parameter.default is inspect.Parameter.empty else f"[{shown}]"
         else:
             declared = [d for d in (info.default, *(info.param_decls or ())) if isinstance(d, str)]
             names = declared or [f"--{name.replace('_', '-')}"]
             shown = ", ".join(f"`{n}`" for n in "/".join(names).split("/"))
             if plain is not bool:
-                shown += f" {cell(info.metavar or _metavar(plain))}{' (repeatable)' if many else ''}"
+                shown += f" {cell(info.metavar or _metavar(plain))}{'…' if many else ''}"
         text = info.help or ""
-        if parameter.default not in (None, inspect.Parameter.empty) and not isinstance(parameter.default, bool):
+        if parameter.default not in (None, "", inspect.Parameter.empty) and not isinstance(parameter.default, bool):
             text += f" [default: {parameter.default}]"
         yield f"| {shown} | {cell(text)} |"
 
@@ -138,4 +163,4 @@ def _plain(kind: Any) -> tuple[Any, bool]:
 
 
 def _metavar(plain: Any) -> str:
-    return " or ".join(f"`{a}`" for a in get_args(plain)) if get_origin(plain) is Literal else METAVARS[plain]
+    return "|".join(f"`{a}`" for a in get_args(plain)) if get_origin(plain) is Literal else METAVARS[plain]

@@ -10,11 +10,14 @@ HEAD = f"""{NOTE}
 
 # Metrics
 
-Every service provides these at `/metrics` in Prometheus format; see
-[monitoring](../monitoring.md#collect-metrics-and-check-health). No
-label contains a sensor, an author or a key. In the metrics of sinks and the API,
-`table` is a Cassandra table.
+Each service provides its metrics at `/metrics`, in the format of Prometheus. The guide shows how to
+[collect them](../monitoring.md#collect-metrics-and-check-health). No label contains a sensor, an author or a key. In the
+metrics of sinks and of the API, the label `table` is a Cassandra table.
+
+A metric whose name ends in `_total` is a counter, one that is listed under [histograms](#histograms) is a histogram, and all
+others are gauges.
 """
+SEVERAL_SERVICES = "Several services"
 
 
 def page() -> str:
@@ -23,20 +26,26 @@ def page() -> str:
 
 
 def _sections() -> Iterator[str]:
-    groups: dict[tuple[str, ...], list[MetricSpec]] = {}
-    for name in ALL:
-        groups.setdefault(name.shown_by, []).append(name)
-    for services, names in groups.items():
-        every = services == tuple(ALL_SERVICES.split())
-        *others, last = services
-        title = f"{', '.join(others)} and {last}" if others else last
-        yield f"## {'Every service' if every else title.capitalize()}\n"
-        yield "| name | kind | labels | meaning |"
-        yield "|---|---|---|---|"
-        for n in names:
-            labels = ", ".join(f"`{label}`" for label in n.labels)
-            yield f"| `{n.name}` | {n.kind}{f', {n.unit}' if n.unit else ''} | {labels} | {cell(n.help)} |"
+    assert all((metric.kind == "counter") == metric.name.endswith("_total") for metric in ALL), (
+        "the page's rule for counters"
+    )
+    groups: dict[str, list[MetricSpec]] = {}
+    for metric in ALL:
+        groups.setdefault(_title(metric), []).append(metric)
+    for title, metrics in groups.items():
+        yield from (f"## {title}\n", "| name | labels | meaning |", "|---|---|---|")
+        for metric in metrics:
+            labels = ", ".join(f"`{label}`" for label in metric.labels)
+            services = f" From: {', '.join(metric.shown_by)}." if title == SEVERAL_SERVICES else ""
+            yield f"| `{metric.name}` | {labels} | {cell(metric.help)}{services} |"
         yield ""
+
+
+def _title(metric: MetricSpec) -> str:
+    if metric.shown_by == tuple(ALL_SERVICES.split()):
+        return "Every service"
+    service, *others = metric.shown_by
+    return SEVERAL_SERVICES if others else "API" if service == "api" else service.capitalize()
 
 
 def _buckets() -> Iterator[str]:
@@ -44,7 +53,7 @@ def _buckets() -> Iterator[str]:
     for metric in ALL:
         if metric.bounds:
             names_by_bounds.setdefault(tuple(metric.bounds), []).append(f"`{metric.name}`")
-    yield from ("## Buckets of histograms\n", "| metrics | upper bounds |", "|---|---|")
+    yield from ("## Histograms\n", "| metrics | upper bounds of their buckets |", "|---|---|")
     for bounds, names in names_by_bounds.items():
         yield f"| {', '.join(names)} | {', '.join(f'{bound:g}' for bound in bounds)} |"
     yield ""

@@ -5,6 +5,7 @@ import dataclasses
 import importlib
 import inspect
 import re
+import textwrap
 from collections.abc import Iterator
 from functools import cache
 from typing import Any
@@ -18,9 +19,12 @@ HEAD = f"""{NOTE}
 
 # Python API
 
-Everything is imported from `fluvial`, unless its name has another module. Guides:
-[library](../python.md#run-fluvial-inside-your-program),
-[pipelines](../pipelines.md), [devices](../ingest.md#send-events-over-http).
+This page lists every public name with its arguments and its purpose. Python's `help()` has the rest, such as the types, the
+meaning of each argument and the errors: `help(fluvial.Fluvial.query)`. Import a name from `fluvial`, unless its heading has
+another module.
+
+There are guides to the [library](../python.md#run-fluvial-inside-your-program), to [pipelines](../pipelines.md) and to the
+[client for devices](../ingest.md#send-from-a-device-that-goes-offline).
 """
 # By the module that exports the names. Those of other modules are declarations.
 SECTIONS = {
@@ -37,8 +41,10 @@ SECTIONS = {
 MODULES = {"fluvial.serving.sql": "SQL without asyncio", "fluvial.testing": "Tests without servers"}
 # The public methods of other classes are for the planner.
 WITH_METHODS = ("fluvial.library", "fluvial.client", "fluvial.testing", "fluvial.serving.sql")
+# The guides rely on this page for their arguments, so it has their whole docstrings. Those of `External` are also options in SQL.
+DESCRIBED_IN_FULL = ("External", "Pipeline", "Aggregate", "Client")
 TABLES = {"Args": "argument", "Attributes": "attribute", "Raises": "error"}
-LINE_WIDTH = 100
+LINE_WIDTH = 110
 
 
 def page() -> str:
@@ -55,10 +61,13 @@ def page() -> str:
         for name in sorted(exported):
             lines += _entry(name, exported[name])
     lines += ["## Errors", "", "These are in `fluvial.errors`. Each has a `message`, and the next step in `hint`.", ""]
-    lines += ["| error | meaning |", "|---|---|"]
-    for name, kind in vars(errors).items():
-        if inspect.isclass(kind):
-            lines.append(f"| `{name}` | {cell(str(kind.__doc__).splitlines()[0])} |")
+    lines += ["| error | meaning | subclasses |", "|---|---|---|"]
+    kinds = [kind for kind in vars(errors).values() if inspect.isclass(kind)]
+    main_kinds = [errors.FluvialError, *(kind for kind in kinds if errors.FluvialError in kind.__bases__)]
+    for main in main_kinds:
+        subclasses = [] if main is errors.FluvialError else [k for k in kinds if k is not main and issubclass(k, main)]
+        names = ", ".join(f"`{kind.__name__}`" for kind in subclasses)
+        lines.append(f"| `{main.__name__}` | {cell(_summary(main.__doc__))} | {names} |")
     return "\n".join(lines) + "\n"
 
 
@@ -72,13 +81,13 @@ def _entry(name: str, exported: Any) -> Iterator[str]:
         yield from _signature(short_name, _definition(exported))
     elif parameters := _constructor(exported):
         yield from _code(short_name, parameters)
-    yield from _docstring(exported.__doc__ or "")
+    yield from _docstring(exported.__doc__) if name in DESCRIBED_IN_FULL else (_summary(exported.__doc__), "")
     if inspect.isclass(exported) and exported.__module__.startswith(WITH_METHODS):
         for node in _definition(exported).body:
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not node.name.startswith("_"):
                 yield from (f"#### {short_name}.{node.name}", "")
                 yield from _signature(node.name, node)
-                yield from _docstring(ast.get_docstring(node) or "")
+                yield from (_summary(ast.get_docstring(node)), "")
 
 
 @cache
@@ -109,9 +118,10 @@ def _constructor(kind: type) -> list[str]:
     fields = [field for field in dataclasses.fields(kind) if field.init]
 
     def describe(field: dataclasses.Field[Any]) -> str:
-        default = "" if field.default is dataclasses.MISSING else f" = {_short_repr(field.default)}"
-        default = default if field.default_factory is dataclasses.MISSING else " = ..."
-        return f"{field.name}: {types[field.name]}{default}"
+        default = "" if field.default is dataclasses.MISSING else _short_repr(field.default)
+        return _parameter(
+            field.name, types[field.name], default if field.default_factory is dataclasses.MISSING else "..."
+        )
 
     keywords = [describe(field) for field in fields if field.kw_only]
     return [*(describe(field) for field in fields if not field.kw_only), *(["*", *keywords] if keywords else [])]
@@ -125,10 +135,7 @@ def _short_repr(value: Any) -> str:
 
 def _parameters(function: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
     def describe(argument: ast.arg, default: ast.expr | None) -> str:
-        annotation = argument.annotation
-        is_quoted = isinstance(annotation, ast.Constant) and isinstance(annotation.value, str)
-        kind = f": {annotation.value if is_quoted else ast.unparse(annotation)}" if annotation else ""
-        return f"{argument.arg}{kind}" + (f" = {ast.unparse(default)}" if default else "")
+        return _parameter(argument.arg, *(ast.unparse(node) if node else "" for node in (argument.annotation, default)))
 
     declared = function.args
     defaults = [None] * (len(declared.args) - len(declared.defaults)) + declared.defaults
@@ -141,11 +148,18 @@ def _parameters(function: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
     return parameters + ([f"**{describe(declared.kwarg, None)}"] if declared.kwarg else [])
 
 
+def _parameter(name: str, annotation: str, default: str) -> str:
+    """Return a parameter with its default. It has its type only if that lists the allowed values."""
+    if annotation.startswith("Literal["):
+        return f"{name}: {annotation}" + (f" = {default}" if default else "")
+    return f"{name}={default}" if default else name
+
+
 def _signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
     decorators = {ast.unparse(decorator) for decorator in function.decorator_list}
     result = ast.unparse(function.returns) if function.returns else "None"
     if "property" in decorators:
-        return ["```text", f"{name}: {result}", "```", ""]
+        return [f"`{name}: {result}`", ""]
     if "asynccontextmanager" in decorators:
         return _code(f"async with {name}", _parameters(function))
     prefix = "await " if isinstance(function, ast.AsyncFunctionDef) else ""
@@ -153,10 +167,15 @@ def _signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> l
 
 
 def _code(name: str, parameters: list[str], result: str = "") -> list[str]:
-    lines = [f"{name}({', '.join(parameters)}){result}"]
-    if len(lines[0]) > LINE_WIDTH:
-        lines = [f"{name}(", *(f"    {parameter}," for parameter in parameters), f"){result}"]
-    return ["```text", *lines, "```", ""]
+    call = f"{name}({', '.join(parameters)}){result}"
+    if len(call) <= LINE_WIDTH:
+        return [f"`{call}`", ""]
+    return ["```text", *textwrap.wrap(call, LINE_WIDTH, subsequent_indent="    ", break_on_hyphens=False), "```", ""]
+
+
+def _summary(docstring: str | None) -> str:
+    """Return the first paragraph of a docstring as Markdown."""
+    return next(_docstring(docstring or ""))
 
 
 def _docstring(text: str) -> Iterator[str]:

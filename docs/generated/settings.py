@@ -1,11 +1,9 @@
 """The reference of settings, generated from their classes."""
 
 import json
-from collections.abc import Iterable, Iterator
-from pathlib import Path
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from pydantic import SecretStr
 from pydantic.fields import FieldInfo
 
 from fluvial.settings import Settings
@@ -17,9 +15,9 @@ HEAD = f"""{NOTE}
 
 # Settings
 
-Sources, in increasing priority: defaults, the file of the local cluster (`.fluvial/cluster.json`), `fluvial.toml` in the
-current folder, environment variables, command-line options. Unknown names are errors. `fluvial config` shows the
-effective values without secrets.
+A setting can come from five places, each of which overrides the ones before it: its default, the file of the local cluster
+(`.fluvial/cluster.json`), `fluvial.toml` in the current folder, an environment variable, and a command-line option. An unknown
+name is an error. `fluvial config` shows the values in use, without secrets.
 
 ```toml
 # fluvial.toml
@@ -27,8 +25,8 @@ effective values without secrets.
 brokers = ["kafka-1:9092", "kafka-2:9092"]
 ```
 
-A list can also be one text with commas between its items, as in an environment variable:
-`FLUVIAL_KAFKA__BROKERS=kafka-1:9092,kafka-2:9092`.
+The environment variable of a setting is `FLUVIAL_`, its section, two underscores and its name, all in capitals. There, a list
+is a text with commas: `FLUVIAL_KAFKA__BROKERS=kafka-1:9092,kafka-2:9092`. A setting without a default is unset.
 """
 TAIL = """## Environment variables only
 
@@ -43,14 +41,6 @@ TAIL = """## Environment variables only
 | `FLUVIAL_FEED_TOKEN` | access token of `fluvial feed mastodon` |
 | `FLUVIAL_FAILPOINTS` | injects failures, see [testing](../../tests/README.md) |
 """
-TYPES = {
-    str: "text",
-    int: "whole number",
-    float: "number",
-    bool: "true or false",
-    SecretStr: "text, secret",
-    Path: "path",
-}
 BOUNDS = {"ge": "at least", "gt": "more than", "le": "at most", "lt": "less than"}
 
 
@@ -60,42 +50,48 @@ def page() -> str:
 
 
 def _sections() -> Iterator[str]:
-    top = []
-    for name, field in Settings.model_fields.items():
+    top: dict[str, FieldInfo] = {}
+    first_sections: dict[str, str] = {}
+    for section, field in Settings.model_fields.items():
         model: Any = field.annotation
         if not hasattr(model, "model_fields"):
-            top.append((name, field))
+            top[section] = field
             continue
-        yield f"## [{name}]\n"
+        yield f"## [{section}]\n"
         yield f"{(model.__doc__ or '').strip()}\n"
-        yield from _table(f"{name.upper()}__", model.model_fields.items())
+        yield from _table(section, model.model_fields, first_sections)
     yield "## Top level\n"
-    yield "At the top of `fluvial.toml`, before the first section.\n"
-    yield from _table("", top)
+    yield "These precede the first section of `fluvial.toml`, and their variables have no section, as in `FLUVIAL_LOG_LEVEL`.\n"
+    yield from _table("", top, first_sections)
 
 
-def _table(prefix: str, fields: Iterable[tuple[str, FieldInfo]]) -> Iterator[str]:
-    yield "| name | variable | type | default | meaning |"
-    yield "|---|---|---|---|---|"
-    for name, field in fields:
-        default = "unset" if field.default is None else f"`{json.dumps(field.default, default=str)}`"
-        type_name = (
-            "list" if field.metadata == FieldInfo.from_annotation(CommaSeparated).metadata else _type(field.annotation)
-        )
-        cells = cell(f"{type_name} | {default} | {_description(field)}").replace("\\|", "|")
-        yield f"| `{name}` | `FLUVIAL_{prefix}{name.upper()}` | {cells} |"
+def _table(section: str, fields: Mapping[str, FieldInfo], first_sections: dict[str, str]) -> Iterator[str]:
+    """Yield the table of a section. ``first_sections`` has the first section with each row, to which later ones refer."""
+    yield from ("| name | default | meaning |", "|---|---|---|")
+    names_by_first_section: dict[str, list[str]] = {}
+    for name, field in fields.items():
+        default = "" if field.default is None else f"`{json.dumps(field.default, default=str)}`"
+        row = f"| `{name}` | {default} | {cell(_description(field))} |"
+        if first_sections.setdefault(row, section) == section or default or not field.description:
+            yield row
+        else:
+            names_by_first_section.setdefault(first_sections[row], []).append(f"`{name}`")
+    for first, names in names_by_first_section.items():
+        yield f"| {', '.join(names)} | | as in [{first}](#{first}) |"
     yield ""
 
 
-def _type(annotation: Any) -> str:
-    arguments = [a for a in getattr(annotation, "__args__", ()) if a is not type(None)]
-    if arguments and all(isinstance(a, str) for a in arguments):
-        return ", ".join(f"`{a}`" for a in arguments)
-    if bool in arguments:
-        return ", or ".join(map(_type, arguments))
-    return _type(arguments[0]) if arguments else TYPES[annotation]
-
-
 def _description(field: FieldInfo) -> str:
+    """Return the meaning of a setting, and the values that it allows."""
+    is_list = field.metadata == FieldInfo.from_annotation(CommaSeparated).metadata
     bounds = [f"{word} {getattr(m, name)}" for m in field.metadata for name, word in BOUNDS.items() if hasattr(m, name)]
-    return "; ".join(text for text in (field.description or "", ", ".join(bounds)) if text)
+    allowed = ["a list"] if is_list else bounds or _choices(field.annotation)
+    return "; ".join(text for text in (field.description, ", ".join(allowed)) if text)
+
+
+def _choices(annotation: Any) -> list[str]:
+    """Return the values of the literal types in an annotation."""
+    if isinstance(annotation, str):
+        return [f"`{annotation}`"]
+    parts = getattr(annotation, "__args__", ())
+    return [choice for part in parts for choice in (["`true`", "`false`"] if part is bool else _choices(part))]

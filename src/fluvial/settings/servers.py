@@ -242,9 +242,9 @@ class CassandraSettings(ServerSection):
         None, description="Astra's secure connect bundle (zip), instead of contact points and certificates"
     )
     max_in_values: int = Field(100, ge=1, description="maximum number of partitions in an `IN` restriction")
-    write_consistency: Consistency = "LOCAL_QUORUM"
-    read_consistency: Consistency = "LOCAL_QUORUM"
-    request_timeout_seconds: float = Field(10.0, gt=0)
+    write_consistency: Consistency = Field("LOCAL_QUORUM", description="consistency level of writes")
+    read_consistency: Consistency = Field("LOCAL_QUORUM", description="consistency level of reads")
+    request_timeout_seconds: float = Field(10.0, gt=0, description="time limit of a request")
     bulk_load: bool = Field(
         False,
         description="sinks stream large backlogs to the storage port of the replicas, as sstableloader does, and use CQL "

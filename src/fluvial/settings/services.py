@@ -50,7 +50,7 @@ class WorkerSettings(Section):
         None,
         description="directory or URL of `fluvial archive`: rebuilds and audits read it for events that Kafka no longer has",
     )
-    checkpoint_seconds: float = Field(10.0, gt=0)
+    checkpoint_seconds: float = Field(10.0, gt=0, description="interval between checkpoints")
     max_ahead_seconds: float = Field(
         300.0, gt=0, description="events that are further ahead of their broker timestamp are dead-lettered"
     )
@@ -115,13 +115,13 @@ class StorageSettings(Section):
 class SinkSettings(Section):
     """Sinks, which write result topics to Cassandra."""
 
-    group: str = "fluvial-sink"
+    group: str = Field("fluvial-sink", description="consumer group")
     instance_id: str | None = Field("auto", description="same as worker.instance_id")
-    rows_per_batch: int = Field(400, ge=1, le=1000)
+    rows_per_batch: int = Field(400, ge=1, le=1000, description="maximum number of rows in a Cassandra batch")
     max_in_flight: int = Field(
         256, ge=1, description="upper bound of concurrent batches; the actual limit adapts below it"
     )
-    web_port: int | None = None
+    web_port: int | None = Field(None, description="port of Faust's web server; unset: off")
 
 
 class GatewaySettings(Section):
