@@ -17,21 +17,20 @@ RECORD = ROOT / "build" / "faults.ndjson"
 PAGE = ROOT / "docs" / "reference" / "faults-report.md"
 HEAD = """# Fault report
 
-The latest results of the runs that [testing](../../tests/README.md) explains. Each run checks the
-[invariants](../../tests/README.md#invariants). Servers and clients share one machine.
-Each result has the version of fluvial, the date and the machine of its run. `make faults-report` writes this page.
+These are the latest results of the long [tests](../../tests/README.md), in which servers and clients share one machine. A
+violation is a breach of one of the [invariants](../../tests/README.md#invariants), such as a lost event, a wrong row, or
+memory that exceeds its ceiling. `make faults-report` writes this page.
 
 Results marked 0.6.0 are from that release. Except in the year of an application, most of their rows were computed by its separate
 engine for Python declarations, and not by views."""
 TRIALS_HEAD = """## Fault trials
 
-`make faults` and `make faults-of-servers`. After each trial, the log, the views, the dead letters and the ledger are
-compared with the published events.
-A recovery is the time from killing a process until its group has committed all records that were in the log then.
-Trials with `acks=1` or unclean leader election show that these settings lose records; that is no violation."""
-TRIALS_COLUMNS = (
-    "#", "Fault", "Trials", "Faults", "Events", "Rows", "Violations", "Recoveries", "p50 s", "p99 s", "max s", "Peak MB", "Run",
-)  # fmt: skip
+`make faults` and `make faults-of-servers` run these, and a line adds up all trials of its fault. After each trial, the log,
+the views, the dead letters and the ledger are compared with the published events. A recovery is the time from killing a
+process until its group has committed all records that were in the log then. Trials with `acks=1` or unclean leader election
+show that these settings lose records, which is no violation."""
+TRIALS_COLUMNS = """| # | fault | faults | events | rows compared | violations | median recovery, and longest |
+|---|---|---|---|---|---|---|"""
 ENDURANCE_ROW, SIMULATION_ROW = 30, 31
 YEAR_ROW = 32
 YEAR_HEADING = "## A year of an application"
@@ -133,7 +132,6 @@ def _endurance(run: dict[str, Any], heading: str, part: str) -> str:
         "rows compared with SQL": f"{run['rows']:,}",
         "alerts compared with the tables": f"{sum(seen['alerts'].values()):,}" if "alerts" in seen else None,
         "largest process": f"{run['peak_mb']:.0f} MB",
-        "levels in the middle and at the end, and peaks with their ceilings": "<br>".join(seen.get("levels", ())),
         "violations": _violations([run]),
         "run": _describe_run(run),
     }
@@ -150,21 +148,30 @@ def _simulation(runs: Sequence[dict[str, Any]]) -> str:
 
 
 def _trials(trials: Sequence[dict[str, Any]], published: str) -> str | None:
-    """Return the section with a line for each fault: from its trials, or else from the published section."""
-    lines = {(int(m[1]), m[2]): m[0] for m in re.finditer(r"^\| (\d+) \| (.*?) \|.*", published, re.MULTILINE)}
+    """Return a table for each run. The line of a fault comes from its trials, or else from the published section."""
+    runs_and_lines = {
+        (int(line[1]), line[2]): (table.partition("\n")[0], line[0])
+        for table in published.split("\n### ")[1:]
+        for line in re.finditer(r"^\| (\d+) \| (.*?) \|.*", table, re.MULTILINE)
+    }
     for fault in {(trial["row"], trial["title"]) for trial in trials}:
-        lines[fault] = _line([trial for trial in trials if (trial["row"], trial["title"]) == fault])
-    table = [f"| {' | '.join(TRIALS_COLUMNS)} |", "|---" * len(TRIALS_COLUMNS) + "|", *map(lines.get, sorted(lines))]
-    return f"{TRIALS_HEAD}\n\n" + "\n".join(table) if lines else None
+        repetitions = [trial for trial in trials if (trial["row"], trial["title"]) == fault]
+        runs_and_lines[fault] = _describe_run(repetitions[-1]), _line(repetitions)
+    lines_by_run: dict[str, list[str]] = {}
+    for _, (run, line) in sorted(runs_and_lines.items()):
+        lines_by_run.setdefault(run, []).append(line)
+    tables = [
+        "\n".join([f"### {run}\n", TRIALS_COLUMNS, *lines]) for run, lines in sorted(lines_by_run.items(), reverse=True)
+    ]
+    return "\n\n".join([TRIALS_HEAD, *tables]) if tables else None
 
 
 def _line(trials: Sequence[dict[str, Any]]) -> str:
-    recoveries, last = [r for t in trials for r in t["recoveries"]], trials[-1]
-    times = [f"{percentile(recoveries, q):.1f}" for q in (0.5, 0.99, 1.0)] if recoveries else ["–"] * 3
+    recoveries = [seconds for trial in trials for seconds in trial["recoveries"]]
     cells = (
-        last["row"], last["title"], len(trials), sum(len(t["faults"]) for t in trials),
+        trials[-1]["row"], trials[-1]["title"], sum(len(t["faults"]) for t in trials),
         f"{sum(t['events'] for t in trials):,}", f"{sum(t['rows'] for t in trials):,}", _violations(trials),
-        len(recoveries), *times, f"{max(t['peak_mb'] for t in trials):.0f}", _describe_run(last),
+        f"{percentile(recoveries, 0.5):.1f} s, {max(recoveries):.1f} s" if recoveries else "",
     )  # fmt: skip
     return f"| {' | '.join(map(str, cells))} |"
 

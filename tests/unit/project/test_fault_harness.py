@@ -83,7 +83,8 @@ def test_report_has_a_line_per_row_and_all_violations() -> None:
     good = Outcome(1, "a kill", 5, events=1000, faults=["1.0 kill"], recoveries=[2.0, 4.0])
     bad = Outcome(2, "another", 6, events=10, violations=["I2: a cell differs"])
     text = report_of(good, bad)
-    assert "| 1 | a kill | 1 | 1 | 1,000 | 0 | 0 | 2 | 2.0 | 4.0 | 4.0 | 0 | 0.6.0, 2026-03-01, 2 cores |" in text
+    assert "### 0.6.0, 2026-03-01, 2 cores" in text
+    assert "| 1 | a kill | 1 | 1,000 | 0 | 0 | 2.0 s, 4.0 s |" in text
     assert "| 1<br>seed 6: I2: a cell differs |" in text
     assert "## Endurance" not in text
 
@@ -94,7 +95,7 @@ def test_report_has_sections_for_endurance_and_simulation() -> None:
         "endurance",
         faults=["1.0 kill worker-1", "2.0 kill worker-0", "3.0 pause registry"],
         phases={"at work": 60.0, "sent": 660.0},
-        seen={"runs of apply": 1, "levels": ["sink-0: 3 → 3 MB"], "alerts": {"warm": 2, "cold": 3}},
+        seen={"runs of apply": 1, "alerts": {"warm": 2, "cold": 3}},
     )
     simulations = [Outcome(SIMULATION_ROW, "simulation", seen={"seeds": seeds}) for seeds in (1000, 500)]
     text = report_of(endurance, *simulations)
@@ -120,3 +121,15 @@ def test_report_keeps_the_published_results_that_were_not_run_again() -> None:
     published = report_of(simulation, Outcome(2, "a kill", violations=["I6: exited: a | b"]), other)
     repeated = Outcome(2, "a kill", events=5)
     assert report_of(repeated, published=published) == report_of(simulation, repeated, other)
+
+
+def test_report_keeps_each_trial_under_the_run_that_has_measured_it() -> None:
+    published = report_of(Outcome(1, "a kill"), Outcome(2, "a pause"))
+    newer = asdict(Outcome(2, "a pause")) | {"version": "0.7.0", "at": "2026-04-01T12:00:00Z", "machine": "4 cores"}
+    text = page([newer], published)
+    _, new_table, old_table = text.split("### ")
+    assert new_table.startswith("0.7.0, 2026-04-01, 4 cores")
+    assert old_table.startswith("0.6.0, 2026-03-01, 2 cores")
+    assert ("a kill" in new_table, "a pause" in new_table) == (False, True)
+    assert ("a kill" in old_table, "a pause" in old_table) == (True, False)
+    assert page([], text) == text
