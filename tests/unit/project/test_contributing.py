@@ -46,12 +46,13 @@ def test_named_paths_exist():
 
 
 def test_classes_and_methods_of_the_design_page_exist():
-    folders = [ROOT / "stream_apps", ROOT / "src/fluvial/operations/apply"]
+    folders = [ROOT / "stream_apps", ROOT / "src/fluvial"]
     sources = [path.read_text(encoding="utf-8") for folder in folders for path in folder.rglob("*.py")]
     names = re.findall(r"`([A-Z][a-z]\w+)(?:\.(\w+))?`", DESIGN)
-    assert ("ViewGraph", "process") in names
-    for class_name, method in names:
-        assert any(f"class {class_name}" in source and f"def {method}" in source for source in sources), class_name
+    assert ("PlannedView", "as_deployed") in names
+    for name, method in names:
+        definition = re.compile(rf"^(class {name}\b|{name} = )", re.M)
+        assert any(definition.search(source) and f"def {method}" in source for source in sources), name
 
 
 def test_tree_has_paths_that_exist():

@@ -1,4 +1,4 @@
-"""Only the folders named ``upgrade`` know old releases, and the glossary has the terms of the source."""
+"""Only the folders named ``upgrade`` know old releases, and the docs define the terms of the source."""
 
 import re
 from functools import cache
@@ -36,9 +36,10 @@ def test_docs_list_each_file_for_old_releases():
     assert [str(path) for path in paths if f"`{path}`" not in page] == []
 
 
-def test_glossary_has_each_term_that_a_docstring_defines():
+def test_glossary_or_design_page_has_each_term_that_a_docstring_defines():
     glossary = (ROOT / "docs/index.md").read_text(encoding="utf-8").partition("## Glossary")[2]
-    entries = ", ".join(re.findall(r"^\| (.+?) \|", glossary, re.MULTILINE)).split(", ")
-    known = {term.removesuffix("s") for term in entries + TERM.findall(glossary)}
+    definitions = glossary + (ROOT / "docs/design.md").read_text(encoding="utf-8")
+    entries = ", ".join(re.findall(r"^\| (.+?) \|", definitions, re.MULTILINE)).split(", ")
+    known = {term.lower().removesuffix("s") for term in entries + TERM.findall(definitions)}
     used = {term.lower() for text in read_sources().values() for term in TERM.findall(text)}
     assert {term for term in used if term.removesuffix("s") not in known} == set()
