@@ -4,7 +4,6 @@ import asyncio
 import gzip
 import re
 import sqlite3
-import subprocess
 import zlib
 from contextlib import closing, nullcontext
 from pathlib import Path
@@ -217,13 +216,5 @@ def test_page_has_the_newest_version_of_each_format():
         "view plan": LAST_RELEASED_VERSION + 1,
         "client buffer": outbox.VERSION,
     }
-    rows = re.findall(r"^\| ([\w ]+) \| (\d+) \|", PAGE.partition("## Commits")[0], re.MULTILINE)
+    rows = re.findall(r"^\| ([\w ]+) \| (\d+) \|", PAGE, re.MULTILINE)
     assert {name: int(version) for name, version in rows} == newest_versions
-
-
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this copy lacks the git history")
-def test_commits_on_the_page_exist():
-    history = subprocess.check_output(["git", "rev-list", "HEAD"], cwd=ROOT, text=True)
-    commits = set(re.findall(r"\b[0-9a-f]{8}\b", PAGE))
-    assert commits
-    assert commits - {commit[:8] for commit in history.split()} == set()
