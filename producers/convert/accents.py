@@ -7,10 +7,7 @@ So producers use these functions to compose the accents (Unicode's NFC) of an im
 
 from unicodedata import is_normalized, normalize
 
-import pyarrow as pa
-
 from fluvial.base.formats.columnar.records import U8
-from fluvial.producers.convert.values import bytes_of
 
 # In UTF-8, the first byte of U+0300. All earlier characters are composed in any order.
 _FIRST_COMBINING_BYTE = 0xCC
@@ -28,20 +25,6 @@ def list_spellings(text: str) -> tuple[str, ...]:
 
 def is_composed(utf8: U8) -> bool:
     """Return whether it is certain that the texts in some bytes have composed accents."""
-    return bool(utf8.max(initial=0) < _FIRST_COMBINING_BYTE) or is_normalized("NFC", _decode(utf8.tobytes()))
-
-
-def compose_cells(cells: pa.Array) -> pa.Array:
-    """Return an array of texts or undecoded texts with composed accents, and any other array as it is."""
-    if is_composed(bytes_of(cells)):
-        return cells
-    return pa.array(map(_compose_bytes, cells.cast(pa.large_binary()).to_pylist()), pa.large_binary()).cast(cells.type)
-
-
-def _compose_bytes(text: bytes | None) -> bytes | None:
-    """Compose the accents of a text. Bytes that are not UTF-8 are kept, so that the conversion later rejects their row."""
-    return text if text is None or text.isascii() else compose(_decode(text)).encode(errors="surrogateescape")
-
-
-def _decode(text: bytes) -> str:
-    return text.decode(errors="surrogateescape")
+    return bool(utf8.max(initial=0) < _FIRST_COMBINING_BYTE) or is_normalized(
+        "NFC", utf8.tobytes().decode(errors="surrogateescape")
+    )

@@ -24,7 +24,6 @@ from fluvial.base.formats.avro.uuids import UUID_LENGTH
 from fluvial.base.formats.columnar.arrow_columns import find_valid, mask_of, spans_to_arrow
 from fluvial.base.formats.columnar.columns import concat_columns, take_or_null
 from fluvial.base.formats.columnar.records import Column, Doubles, Mask, Spans, take
-from fluvial.producers.convert.accents import compose
 from fluvial.producers.convert.list_texts import parse_postgresql_array
 from fluvial.producers.convert.python_values import as_cells
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, parse_decimal, store_scalar
@@ -305,7 +304,7 @@ def _rewrite_dates(values: Sequence[Any], time_format: str) -> list[Any]:
         return list(values)
     # JSON can have halves of surrogate pairs, which Arrow refuses.
     parsed = parse_formatted(
-        pa.array([compose(text).encode(errors="replace") for text in texts], pa.large_string()), time_format
+        pa.array([text.encode(errors="replace") for text in texts], pa.large_string()), time_format
     )
     times = parsed.micros.astype("datetime64[us]")
     days = times.astype("datetime64[D]")

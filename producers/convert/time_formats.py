@@ -154,9 +154,10 @@ def parse_formatted(texts: pa.Array, name: str) -> ParsedTimes:
         return _day_numbers(texts)
     n = len(texts)
     out = ParsedTimes(np.zeros(n, np.int64), np.zeros(n, np.bool_), np.zeros(n, np.bool_), _no_names(n))
-    texts = pc.utf8_trim_whitespace(
-        pc.replace_substring_regex(texts.cast(pa.large_string()), r"\s|\x{00A0}|\x{202F}", " ")
-    )
+    texts = texts.cast(pa.large_string())
+    if not pc.all(pc.string_is_ascii(texts)).as_py():  # the names of months are listed with composed accents
+        texts = pc.utf8_normalize(texts, "NFC")
+    texts = pc.utf8_trim_whitespace(pc.replace_substring_regex(texts, r"\s|\x{00A0}|\x{202F}", " "))
     has_digits = np.asarray(pc.match_substring_regex(texts, r"\d.*\d.*\d").fill_null(False))
     for pattern in _patterns(name):
         rows = np.flatnonzero(has_digits & ~out.found)
@@ -189,11 +190,6 @@ def interval_starts(texts: Sequence[str]) -> list[str] | None:
 
 def _no_names(n: int) -> NDArray[np.object_]:
     return np.full(n, "", np.object_)
-
-
-def format_of_compact(digits: str) -> str:
-    """Return the pattern of a date without separators, such as 2018121300."""
-    return "%Y%m%d%H%M%S"[: min(len(digits) - 2, 12)]
 
 
 @lru_cache(maxsize=16)

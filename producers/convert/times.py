@@ -8,7 +8,7 @@ reason that begins with ``where``, the name of the field. ``per_second`` is the 
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from typing import Literal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -26,7 +26,6 @@ from fluvial.producers.convert.time_formats import (
     SPREADSHEET,
     SPREADSHEET_DAYS,
     ParsedTimes,
-    format_of_compact,
     parse_formatted,
 )
 from fluvial.producers.convert.time_parser import (
@@ -55,8 +54,7 @@ _EPOCH = datetime(1970, 1, 1)
 _SECONDS_LOW, _SECONDS_HIGH = -62_135_596_800, 253_402_300_799
 
 UNIT_NAMES = ("seconds", "milliseconds", "microseconds", "nanoseconds")
-_FIRST_DAY = datetime(1899, 12, 30)
-_COMPACT_DATE = re.compile(r"(\d{4})(\d\d)(\d\d)(?:(\d\d)(?:(\d\d)(?:(\d\d)\d*)?)?)?(?:\.0*)?")
+_COMPACT_DATE = re.compile(r"(18|19|20|21)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])(\d\d){0,3}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,18 +269,15 @@ def _powers(numbers: F64 | I64, rules: TimeRules, rows: Mask, invalid: InvalidRo
 
 
 def _mark_unclear(row: int, number: str, invalid: InvalidRows, where: str) -> None:
-    invalid.mark_row(
-        row,
-        f"{where}: {possible_meanings(number)}; {ISO_ADVICE}",
-        _format_hint(number) + UNIT_HINT,
-        f"{where}: no plausible epoch",
-    )
-
-
-def _format_hint(number: str) -> str:
-    if _as_compact_date(number):
-        return f"for dates use --time-format {format_of_compact(number)}, "
-    return f"for day numbers use --time-format {SPREADSHEET}, " if _as_spreadsheet_date(number) else ""
+    """Mark a number that is no plausible epoch, with the format that would read it as something else."""
+    problem, hint = "is not a plausible time, which lies between 1980 and 2099", UNIT_HINT
+    if _COMPACT_DATE.fullmatch(number):
+        problem = "could be a date without separators or an epoch number"
+        hint = f"for dates use --time-format {'%Y%m%d%H%M%S'[: len(number) - 2]}, {hint}"
+    elif int(float(number)) in SPREADSHEET_DAYS:
+        problem = "could be a spreadsheet's day number or an epoch number"
+        hint = f"for day numbers use --time-format {SPREADSHEET}, {hint}"
+    invalid.mark_row(row, f"{where}: {number} {problem}; {ISO_ADVICE}", hint, f"{where}: no plausible epoch")
 
 
 def _located(values: I64, local: Mask, per_second: int, rules: TimeRules, invalid: InvalidRows, where: str) -> I64:
@@ -387,52 +382,3 @@ def format_time(value: int, per_second: int) -> str:
     except ValueError, OverflowError, OSError:
         return str(value)
     return at.isoformat(timespec="milliseconds" if per_second == 1_000 else "microseconds").replace("+00:00", "Z")
-
-
-def possible_meanings(number: str) -> str:
-    """Return the possible meanings, such as "20240101 could be the date 2024-01-01 or … as epoch seconds"."""
-    others = [m for m in (_as_compact_date(number), _as_spreadsheet_date(number)) if m]
-    epoch = _as_epoch(number)
-    if not others:
-        return f"{number} is not a plausible time" + (f": {epoch}" if epoch else "")
-    return f"{number} could be {' or '.join([*others, *([epoch] if epoch else [])])}"
-
-
-def _as_compact_date(number: str) -> str | None:
-    """Describe a number as a date without separators, with or without a time of day."""
-    found = _COMPACT_DATE.fullmatch(number)
-    if not found or not 1800 <= int(found[1]) <= 2199:
-        return None
-    try:
-        day = date(int(found[1]), int(found[2]), int(found[3])).isoformat()
-    except ValueError:
-        return None
-    hour, minute, second = found[4], found[5] or "00", found[6]
-    if hour is None:
-        return f"the date {day}"
-    if int(hour) > 24 or int(minute) > 59 or int(second or 0) > 59:
-        return None
-    return f"the time {day}T{hour}:{minute}" + (f":{second}" if second else "")
-
-
-def _as_spreadsheet_date(number: str) -> str | None:
-    """Describe a number as a spreadsheet's day number."""
-    try:
-        days = float(number)
-    except ValueError:
-        return None
-    if int(days) not in SPREADSHEET_DAYS:
-        return None
-    at = _FIRST_DAY + timedelta(seconds=round(days * 86_400))
-    return f"{at.isoformat(timespec='minutes')} as a spreadsheet day number"
-
-
-def _as_epoch(number: str) -> str | None:
-    """Describe a number as an epoch time, in the unit that its size suggests."""
-    size = abs(float(number))
-    power = sum(size >= limit for limit in SIZES)
-    try:
-        at = datetime(1970, 1, 1) + timedelta(seconds=float(number) / 1000**power)
-    except OverflowError:
-        return None
-    return f"{at.isoformat(timespec='seconds')}Z as epoch {UNIT_NAMES[power]}"

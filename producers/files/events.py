@@ -25,7 +25,6 @@ from fluvial.base.formats.columnar.arrow_columns import column_to_arrow, mask_of
 from fluvial.base.formats.columnar.columns import concat_spans, repeat_text, spans_from_strings
 from fluvial.base.formats.columnar.keys import as_key_text
 from fluvial.base.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, is_null, take
-from fluvial.producers.convert.accents import compose_cells
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells
@@ -166,8 +165,6 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
     parts = [read_cells(chunk, name, f, plan, invalid) for name in plan.columns_of(f.name)]
     if plan.repair_text and f.kind in ("text", "texts"):
         parts = [repair_cells(part) for part in parts]
-    if f.kind == "time":  # for the names of months
-        parts = [compose_cells(part) for part in parts]
     source = ",".join(plan.columns_of(f.name))
     cells = join_times(parts, invalid, f.name) if f.kind == "time" and len(parts) > 1 else parts[0]
     written_cells = cells
@@ -397,23 +394,23 @@ class EncodedEvents:
 
     ``keys`` and ``values`` are those of the records, ``columns`` the fields of the events. ``position`` is the number
     of bytes read from the file so far. ``accepted`` has the same events before private fields are replaced.
-    ``lines`` counts the lines read, ``empty`` those without a measure, and ``nulls`` the null measures. ``dropped`` has the
-    invalid measures of lines that still have events.
+    ``dropped`` has the invalid measures of lines that still have events.
     """
 
     keys: Spans
     values: Spans
     columns: Mapping[str, Column]
     rejected: Sequence[RejectedLine]
-    lines: int
-    empty: int
-    nulls: int
     position: int
     accepted: EventRows
     dropped: Sequence[RejectedLine] = ()
 
     def __len__(self) -> int:
         return len(self.keys)
+
+    def list_left_out(self) -> list[RejectedLine]:
+        """Return the rejected lines and the dropped measures, in the order of the file."""
+        return sorted([*self.rejected, *self.dropped], key=lambda rejected: rejected.line)
 
 
 class WorkerCheck(Protocol):
@@ -464,9 +461,7 @@ class EventEncoder:
             built = replace(
                 built, columns={name: take(c, kept) for name, c in built.columns.items()}, row=built.row[kept]
             )
-        return EncodedEvents(
-            keys, values, columns, rejected, built.lines, built.empty, built.nulls, chunk.position, built, dropped
-        )
+        return EncodedEvents(keys, values, columns, rejected, chunk.position, built, dropped)
 
     def _with_time(self, reason: str, built: EventRows, row: int) -> str:
         """Add the time of a row to a reason that is about it."""

@@ -6,10 +6,9 @@ each cell.
 """
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
@@ -24,9 +23,8 @@ from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.event_order import EventSorter
 from fluvial.producers.files.events import EncodedEvents, EventEncoder, EventRows
 from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE
-from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import ReasonCounts, RejectedFile, RejectedLine
-from fluvial.producers.files.source_files import Chunk, SourceFile
+from fluvial.producers.files.source_files import SourceFile
 
 _COMPACT_ROWS = 1 << 18
 # How the figures of a series are combined. The names of fields have no spaces.
@@ -112,7 +110,7 @@ class FileProgress:
     rejected: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FileSummary:
     """The result of one file: ``lines`` = lines with events + ``empty`` (no measure) + ``rejected``.
 
@@ -122,16 +120,33 @@ class FileSummary:
     """
 
     path: Path
-    lines: int
-    events: int
-    empty: int
-    nulls: int
-    rejected: int
-    reasons: Counter[str]
-    first_rejected: Sequence[RejectedLine]
-    rejected_path: Path | None
+    rejected_path: Path | None = None
+    lines: int = 0
+    events: int = 0
+    empty: int = 0
+    nulls: int = 0
+    rejected: int = 0
     dropped: int = 0
+    reasons: ReasonCounts = field(default_factory=ReasonCounts)
+    first_rejected: list[RejectedLine] = field(default_factory=list)
     first_events: EventRows | None = None
+
+    def add(self, encoded: EncodedEvents) -> None:
+        """Count the events of a chunk."""
+        accepted = encoded.accepted
+        self.lines += accepted.lines
+        self.events += len(encoded)
+        self.empty += accepted.empty
+        self.nulls += accepted.nulls
+        self.rejected += len(encoded.rejected)
+        self.dropped += len(encoded.dropped)
+        left_out = encoded.list_left_out()
+        self.reasons.add(left_out)
+        self.first_rejected += left_out[: SHOWN_REJECTED - len(self.first_rejected)]
+        if self.first_events is None and len(encoded):
+            rows = np.arange(min(len(encoded), SHOWN_EVENTS))
+            columns = {name: take(column, rows) for name, column in accepted.columns.items()}
+            self.first_events = EventRows(columns, accepted.row[rows], (), len(rows), 0, 0)
 
 
 class Importer:
@@ -170,14 +185,15 @@ class Importer:
         Raises:
             PublishError: an event was not acknowledged.
         """
-        chunks, count = _chunks(source, self._preparation), _FileCounter(source.file)
+        summary = FileSummary(source.file.path, rejected.path)
+        chunks = _encode_chunks(source, self._preparation, summary, self._check, self._notes)
         with closing(rejected):
-            while (prepared := await asyncio.to_thread(self._next, source, chunks, rejected)) is not None:
+            while (encoded := await asyncio.to_thread(self._next, chunks, rejected)) is not None:
                 if self._order is None:
-                    await self._publish(prepared.keys, prepared.values)
-                report(count.add(prepared))
+                    await self._publish(encoded.keys, encoded.values)
+                report(FileProgress(summary.path, encoded.position, source.file.size, summary.events, summary.rejected))
             await self._publisher.flush()
-        return count.summary(rejected.path)
+        return summary
 
     async def publish_sorted(self) -> None:
         """Publish the collected events of all files by event time.
@@ -196,19 +212,12 @@ class Importer:
         self._observe(keys, values)
         await self._publisher.publish(self._topic, keys, values)
 
-    def _next(self, source: SourceFile, chunks: Iterator[Chunk], rejected: RejectedFile) -> EncodedEvents | None:
-        chunk = next(chunks, None)
-        if chunk is None:
-            return None
-        prepared = self._preparation.encode(chunk)
-        if self._notes is not None:
-            self._notes.add(source, chunk, prepared)
-        if self._check is not None:
-            self._check.add(source, prepared.accepted)
-        if self._order is not None:
-            self._order.add(prepared.keys, prepared.values, prepared.columns)
-        rejected.write(sorted([*prepared.rejected, *prepared.dropped], key=lambda r: r.line))
-        return prepared
+    def _next(self, chunks: Iterator[EncodedEvents], rejected: RejectedFile) -> EncodedEvents | None:
+        if (encoded := next(chunks, None)) is not None:
+            if self._order is not None:
+                self._order.add(encoded.keys, encoded.values, encoded.columns)
+            rejected.write(encoded.list_left_out())
+        return encoded
 
 
 def dry_run_file(
@@ -220,58 +229,23 @@ def dry_run_file(
     notes: EventNotes | None = None,
 ) -> FileSummary:
     """Read a whole file and return the summary that an import would have. Nothing is published."""
-    count = _FileCounter(source.file)
-    for chunk in _chunks(source, preparation):
-        prepared = preparation.encode(chunk)
-        if notes is not None:
-            notes.add(source, chunk, prepared)
-        if check is not None:
-            check.add(source, prepared.accepted)
+    summary = FileSummary(source.file.path)
+    for encoded in _encode_chunks(source, preparation, summary, check, notes):
         if series is not None:
-            series.add(prepared.columns)
-        report(count.add(prepared))
-    return count.summary(None)
+            series.add(encoded.columns)
+        report(FileProgress(summary.path, encoded.position, source.file.size, summary.events, summary.rejected))
+    return summary
 
 
-class _FileCounter:
-    """Adds up the results of a file's chunks."""
-
-    def __init__(self, file: InputFile) -> None:
-        self._path = file.path
-        self._size = file.size
-        self._first_events: EventRows | None = None
-        self._lines = self._events = self._empty = self._nulls = self._rejected = self._dropped = 0
-        self._reasons = ReasonCounts()
-        self._first: list[RejectedLine] = []
-
-    def add(self, p: EncodedEvents) -> FileProgress:
-        self._lines, self._events = self._lines + p.lines, self._events + len(p)
-        self._empty, self._nulls = self._empty + p.empty, self._nulls + p.nulls
-        self._rejected, self._dropped = self._rejected + len(p.rejected), self._dropped + len(p.dropped)
-        both = sorted([*p.rejected, *p.dropped], key=lambda r: r.line)
-        self._reasons.add(both)
-        self._first += both[: SHOWN_REJECTED - len(self._first)]
-        if self._first_events is None and len(p):
-            rows = np.arange(min(len(p), SHOWN_EVENTS))
-            columns = {name: take(column, rows) for name, column in p.accepted.columns.items()}
-            self._first_events = EventRows(columns, p.accepted.row[rows], (), len(rows), 0, 0)
-        return FileProgress(self._path, p.position, self._size, self._events, self._rejected)
-
-    def summary(self, rejected_path: Path | None) -> FileSummary:
-        return FileSummary(
-            self._path,
-            self._lines,
-            self._events,
-            self._empty,
-            self._nulls,
-            self._rejected,
-            self._reasons.counts,
-            self._first,
-            rejected_path,
-            self._dropped,
-            self._first_events,
-        )
-
-
-def _chunks(source: SourceFile, preparation: EventEncoder) -> Iterator[Chunk]:
-    return source.chunks(preparation.plan.source_columns, preparation.plan.melt)
+def _encode_chunks(
+    source: SourceFile, encoder: EventEncoder, summary: FileSummary, check: DataCheck | None, notes: EventNotes | None
+) -> Iterator[EncodedEvents]:
+    """Yield the events of a file, after they have been checked and counted."""
+    for chunk in source.chunks(encoder.plan.source_columns, encoder.plan.melt):
+        encoded = encoder.encode(chunk)
+        if notes is not None:
+            notes.add(source, chunk, encoded)
+        if check is not None:
+            check.add(source, encoded.accepted)
+        summary.add(encoded)
+        yield encoded

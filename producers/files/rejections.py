@@ -141,16 +141,16 @@ class InvalidRows:
         )
 
 
-class ReasonCounts:
+class ReasonCounts(Counter[str]):
     """The number of rejected lines by reason. Lines of one kind are counted under the first reason of that kind."""
 
     def __init__(self) -> None:
-        self.counts: Counter[str] = Counter()
+        super().__init__()
         self._first: dict[str, str] = {}
 
     def add(self, rejected: Sequence[RejectedLine]) -> None:
         """Count rejected lines."""
-        self.counts.update(self._first.setdefault(r.kind or r.reason, r.reason) for r in rejected)
+        self.update(self._first.setdefault(r.kind or r.reason, r.reason) for r in rejected)
 
 
 class RejectedFile:

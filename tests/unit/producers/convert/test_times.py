@@ -94,28 +94,19 @@ def test_unit_of_an_epoch_number_from_1980_to_2099_is_detected(factor: int) -> N
 @pytest.mark.parametrize(
     ("number", "meaning"),
     [
-        ("20240101", "20240101 could be the date 2024-01-01 or 1970-08-23T06:15:01Z as epoch seconds"),
-        ("2018121300", "2018121300 could be the time 2018-12-13T00:00 or 2033-12-13T21:15:00Z as epoch seconds"),
-        ("2018121324", "2018121324 could be the time 2018-12-13T24:00 or 2033-12-13T21:15:24Z as epoch seconds"),
-        (
-            "201812130030",
-            "201812130030 could be the time 2018-12-13T00:30 or 1976-05-24T18:55:30Z as epoch milliseconds",
+        *(
+            (number, "could be a date without separators or an epoch number")
+            for number in ("20240101", "2018121300", "2018121324", "201812130030", "20181213003015")
         ),
-        (
-            "20181213003015",
-            "20181213003015 could be the time 2018-12-13T00:30:15 or 2609-07-08T20:30:03Z as epoch milliseconds",
+        ("45581.5", "could be a spreadsheet's day number or an epoch number"),
+        *(
+            (number, "is not a plausible time, which lies between 1980 and 2099")
+            for number in ("0", "-86400", "253402300800000")
         ),
-        (
-            "45581.5",
-            "45581.5 could be 2024-10-16T12:00 as a spreadsheet day number or 1970-01-01T12:39:41Z as epoch seconds",
-        ),
-        ("0", "0 is not a plausible time: 1970-01-01T00:00:00Z as epoch seconds"),
-        ("-86400", "-86400 is not a plausible time: 1969-12-31T00:00:00Z as epoch seconds"),
-        ("253402300800000", "253402300800000 is not a plausible time: 1978-01-11T21:31:40Z as epoch microseconds"),
     ],
 )
 def test_implausible_epoch_is_rejected_with_its_possible_meanings(number: str, meaning: str) -> None:
-    rejected = ([None], [f"t: {meaning}; write times as ISO 8601"])
+    rejected = ([None], [f"t: {number} {meaning}; write times as ISO 8601"])
     assert parsed([number]) == rejected
     assert numbered(pa.array([float(number)]), TimeRules()) == rejected
     if "." not in number:

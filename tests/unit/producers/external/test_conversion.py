@@ -94,7 +94,7 @@ def test_times_have_many_forms(time: Any, options: dict[str, Any]) -> None:
         (ORDER | {"id": ""}, "InvalidField", "field id: empty"),
         (ORDER | {"id": "\ud83d"}, "InvalidField", "field id: not UTF-8"),
         (ORDER | {"event_time": "2026-03-01 12:00"}, "InvalidField", "a time without a zone (set time_zone)"),
-        (ORDER | {"event_time": 20260301}, "InvalidField", "could be the date 2026-03-01"),
+        (ORDER | {"event_time": 20260301}, "InvalidField", "20260301 could be a date"),
         (ORDER | {"pay": {"total": 1}, "state": "lost"}, "InvalidField", 'field state: not one of open, paid: "lost"'),
         (ORDER | {"pay": {"total": 1}, "count": 1.5}, "InvalidField", 'field count: not a 64-bit integer: "1.5"'),
         (ORDER | {"pay": {"total": 1}, "count": 2**31}, "InvalidField", "field count: not between"),

@@ -94,14 +94,14 @@ async def test_rejected_times_are_counted_together_and_kept_with_their_own_reaso
     path, kept = tmp_path / "f.csv", tmp_path / "kept.ndjson"
     path.write_text("sensor_id,metric,event_time,value\na,t,20240101,1\na,t,20240102,1\na,t,1700000000,1\n")
     summary = await imported(Publisher(), ImportRequest(), path, kept)
-    meaning = "event_time: 20240101 could be the date 2024-01-01 or 1970-08-23T06:15:01Z as epoch seconds"
+    meaning = "event_time: 20240101 could be a date without separators or an epoch number"
     advice = (
         "write times as ISO 8601; for dates use --time-format %Y%m%d, for epoch numbers use --time-unit s, ms, us or ns"
     )
     assert (summary.events, summary.reasons) == (1, {f"{meaning}; {advice}": 2})
     reasons = [json.loads(line)["reason"] for line in kept.read_text().splitlines()]
     assert reasons[0] == f"{meaning}; {advice}"
-    assert "20240102 could be the date 2024-01-02" in reasons[1]
+    assert "20240102 could be a date" in reasons[1]
 
 
 def test_record_key_is_that_of_the_declared_topic() -> None:

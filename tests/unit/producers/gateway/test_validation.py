@@ -103,9 +103,9 @@ def test_unit_of_an_epoch_number_is_detected(number: int | str) -> None:
 @pytest.mark.parametrize(
     ("number", "meaning"),
     [
-        (20240101, "20240101 could be the date 2024-01-01 or 1970-08-23T06:15:01Z as epoch seconds"),
-        ("2018121300", "2018121300 could be the time 2018-12-13T00:00 or 2033-12-13T21:15:00Z as epoch seconds"),
-        (0, "0 is not a plausible time: 1970-01-01T00:00:00Z as epoch seconds"),
+        (20240101, "20240101 could be a date without separators or an epoch number"),
+        ("2018121300", "2018121300 could be a date without separators or an epoch number"),
+        (0, "0 is not a plausible time, which lies between 1980 and 2099"),
     ],
 )
 def test_implausible_epoch_is_rejected(number: int | str, meaning: str) -> None:

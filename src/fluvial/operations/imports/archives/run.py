@@ -118,7 +118,7 @@ class ArchiveImport:
         notes += self._list_schema_notes(reader)
         if isinstance(destination.check, HorizonCheck):
             notes += destination.check.list_notes()
-        return ArchiveSummary(events, reader.removed, reasons.counts, self._settings.clients.clock() - started, notes)
+        return ArchiveSummary(events, reader.removed, reasons, self._settings.clients.clock() - started, notes)
 
     async def _publish(self, batches: Iterator[TimedRecords], statement: str, check: ConflictCheck) -> int:
         count = 0
