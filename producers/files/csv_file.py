@@ -6,6 +6,7 @@ Cells stay undecoded bytes. A melted column is one that ``--melt`` turns into re
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -26,10 +27,11 @@ from fluvial.producers.files.source_files import (
     LeafColumns,
     MeasureColumn,
     MeltedColumn,
+    SourceFile,
     comparable_name,
     truncated_chunk,
 )
-from fluvial.producers.files.text_files import TextBlockReader, TextBlocks
+from fluvial.producers.files.text_files import TextBlockReader
 
 BLOCK_BYTES = 4 << 20
 MAX_ROW_BYTES = 1 << 20
@@ -42,7 +44,7 @@ _SURPLUS_SPACES = re.compile(rb'(?m)((?<![^ \n"])"[^"\n]*")|^ +| +(?= |\r?$)')
 _NO_BREAK_SPACES = "\u00a0\u202f\ufeff"
 
 
-class CsvFile:
+class CsvFile(SourceFile):
     """A CSV file (RFC 4180, with a header line). `infer_layout` finds what is not specified.
 
     Empty cells are null, quoted empty cells are not. Spaces around names and cells are removed, except inside quotes.
@@ -60,22 +62,21 @@ class CsvFile:
         default_delimiter: str = ",",
         encoding: str | None = None,
         header_line: int | None = None,
-        blocks: Callable[[int], TextBlocks] | None = None,
+        text: InputFile | None = None,
         notes: tuple[str, ...] = (),
         error_texts: Collection[str] = (),
     ) -> None:
         """``default_delimiter`` is the delimiter that the file's suffix suggests, and ``header_line`` counts from 1.
 
-        ``blocks`` returns the text in blocks of a size, if the file itself is not text. ``notes`` are added to the findings.
+        ``text`` has the rows as CSV, if the file itself has another format. ``notes`` are added to the findings.
         ``error_texts`` are cells that stand for a failure and not for a value, such as #REF! in a spreadsheet.
         """
         self.file = file
         self._path = file.path
-        self._blocks = blocks or partial(TextBlockReader, file, encoding=encoding)
+        self._text = text or file
+        self._blocks = partial(_SingleSpaces if delimiter == " " else TextBlockReader, self._text, encoding=encoding)
         self._notes = notes
         self._error_texts = error_texts
-        if delimiter == " ":
-            self._blocks = partial(_SingleSpaces, self._blocks)
         self._layout = self._read_layout(default_delimiter, delimiter, header_line)
         self._delimiter = self._layout.delimiter
         self._header = list(self._layout.header)
@@ -100,7 +101,7 @@ class CsvFile:
             if numbered or len(self._places(c)) > 1:
                 hint = f"use {numbered[0]}.1 or {numbered[0]}.2" if numbered else "rename one of them"
                 raise ImportFileError(f"{self._path}: the header contains column {c!r} twice", hint=hint)
-        return [c for c in columns if not self.may_have(c)]
+        return super().missing(columns)
 
     def available(self) -> list[str]:
         """Return the names in the header."""
@@ -121,10 +122,6 @@ class CsvFile:
     def may_have(self, column: str) -> bool:
         """Whether the header contains a column."""
         return bool(self._places(column))
-
-    def last_name(self, column: str) -> str:
-        """Return the column's name."""
-        return column.strip(" ")
 
     def unit(self, column: str) -> str:
         """Return the unit below a column's name or in it."""
@@ -170,7 +167,8 @@ class CsvFile:
             start, end, fields, at_line = start[filled], end[filled], fields[filled], at_line[filled]
             if len(start):
                 rows = start, end, fields, at_line + line
-                yield self._chunk(rest, rows, columns, melted, blocks.position, padded=padded)
+                position = blocks.position * self.file.size // self._text.size
+                yield self._chunk(rest, rows, columns, melted, position, padded=padded)
             line += lines
             rest = rest[behind:] + block
             too_long = len(rest) > MAX_LINE_BYTES
@@ -192,11 +190,8 @@ class CsvFile:
 
     def _expanded(self, m: MeltedColumn) -> list[MeltedColumn]:
         """Return the columns for one ``--melt`` item. A wildcard stands for all columns of numbers that no field reads."""
-        if not m.every_leaf:
-            return [m]
-        used = {place for name in m.without for place in self._places(name)}
-        named = [(m.leaf(n), n) for n in self.available() if m.quoted.get(n) and self._header.index(n) not in used]
-        return [MeltedColumn(metric, column) for metric, column in named if metric is not None]
+        used = frozenset(self._header[place] for name in m.without for place in self._places(name))
+        return replace(m, without=used).expand(self.available())
 
     def _places(self, column: str) -> list[int]:
         """Return the positions of a column: with exactly this name or, if there is none, in another letter case."""
@@ -254,7 +249,7 @@ class CsvFile:
 
     def _parse(self, clean: bytes, names: Sequence[str], rows: int) -> dict[str, pa.Array]:
         if not rows or not names:
-            return _empty_columns(names) if not rows else {}
+            return {name: pa.array([], pa.large_string()) for name in names}
         place = {name: f"f{self._places(name)[0]}" for name in names}
         table = arrow_csv.read_csv(
             pa.BufferReader(clean),
@@ -304,22 +299,15 @@ class CsvFile:
         return layout
 
 
-class _SingleSpaces:
-    """Converts a text whose columns are aligned with spaces, so that exactly one space separates its cells."""
-
-    def __init__(self, blocks: Callable[[int], TextBlocks], size: int) -> None:
-        self._blocks = blocks(size)
-        self.position = 0
-        self.damage: str | None = None
+class _SingleSpaces(TextBlockReader):
+    """Reads a text whose columns are aligned with spaces, so that exactly one space separates its cells."""
 
     def __iter__(self) -> Iterator[bytes]:
         rest = b""
-        for block in self._blocks:
-            self.position = self._blocks.position
+        for block in super().__iter__():
             text, line_end, rest = (rest + block).rpartition(b"\n")
             if line_end:
                 yield _SURPLUS_SPACES.sub(rb"\1", text) + line_end
-        self.damage = self._blocks.damage
         yield _SURPLUS_SPACES.sub(rb"\1", rest)
 
 
@@ -337,10 +325,6 @@ def _without_no_break_spaces(cells: pa.Array, read_row: Callable[[int], str]) ->
     for row in pc.indices_nonzero(pc.not_equal(texts, trimmed)).to_pylist():
         is_quoted[row] = '"{}"'.format(texts[row].as_py().replace('"', '""')) in read_row(row)
     return pc.if_else(is_quoted, texts, trimmed).cast(cells.type)
-
-
-def _empty_columns(names: Sequence[str]) -> dict[str, pa.Array]:
-    return {name: pa.array([], pa.large_string()) for name in names}
 
 
 def _text(raw: bytes) -> str:

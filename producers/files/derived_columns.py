@@ -35,11 +35,12 @@ _NUMBERED = re.compile(r"(\D*)(\d{1,3})(\D*)")
 _CLOCK = re.compile(r"(\d{1,2}[:h.]\d\d(?::\d\d)?(?: ?[AaPp][Mm])?)(?: ?(?:h|Uhr))?")
 
 
-class DerivedFile:
+class DerivedFile(SourceFile):
     """Base class of readers that add the ``derived`` columns. Questions about other columns go to the wrapped reader."""
 
     def __init__(self, source: SourceFile, derived: Sequence[str]) -> None:
         self.file = source.file
+        self.has_parts = source.has_parts
         self._source = source
         self._derived = derived
 
@@ -152,15 +153,12 @@ class TimeColumns(DerivedFile):
 
     def chunks(self, columns: Sequence[str], melted: Sequence[MeltedColumn]) -> Iterator[Chunk]:
         """Read the file from its start."""
-        melted = [part for m in melted for part in self._expand(m)]
+        # A wildcard stands only for VALUE. The other numbers of a line, such as its total, belong to none of the times.
+        melted = [MeltedColumn(self.last_name(VALUE), VALUE) if m.every_leaf else m for m in melted]
         names = dict.fromkeys([*columns, *(m.column for m in melted)])
         stored = [c for c in names if c not in self._derived]
         for chunk in self._source.chunks([*stored, *self._columns], ()):
             yield unpivot(chunk, {TIME: self._times}, {VALUE: self._columns}, columns, melted)
-
-    def _expand(self, m: MeltedColumn) -> list[MeltedColumn]:
-        """Return `VALUE` for a wildcard. The other numbers of a line, such as its total, belong to none of the times."""
-        return [MeltedColumn(self.last_name(VALUE), VALUE)] if m.every_leaf else [m]
 
 
 def unpivot(

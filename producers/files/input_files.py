@@ -392,8 +392,7 @@ def _copy_to_temporary_file(source: Content | IO[bytes], path: Path) -> _Tempora
     try:
         copy = _TemporaryFile()
         with copy.path.open("wb") as target:
-            while block := source.read(1 << 20):
-                target.write(block)
+            shutil.copyfileobj(source, target)
     except OSError as error:
         raise ImportFileError(
             f"{path} cannot be copied to a temporary file: {error}", hint="set TMPDIR to a directory with enough space"

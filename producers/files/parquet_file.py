@@ -6,25 +6,26 @@ into readings, one for each of its numbers.
 """
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import reduce
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.values import is_list
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.record_file import RECORD_BYTES, RecordBatch, batch_of_objects, truncated_batch
-from fluvial.producers.files.record_paths import Record
+from fluvial.producers.files.record_paths import PathParts, Record
 from fluvial.producers.files.source_files import (
     Chunk,
     ImportFileError,
     LeafColumns,
     MeasureColumn,
     MeltedColumn,
+    SourceFile,
     truncated_chunk,
 )
 
@@ -32,7 +33,7 @@ BATCH_ROWS = 65_536
 SAMPLE_ROWS = 1_000
 
 
-class ParquetFile:
+class ParquetFile(SourceFile):
     """A Parquet file. Row numbers, from 1, are used as line numbers.
 
     Raises:
@@ -43,94 +44,67 @@ class ParquetFile:
         self.file = file
         try:
             with _open_parquet(file) as parquet:
-                self._schema = parquet.schema_arrow
+                fields = list(_list_fields(parquet.schema_arrow))
                 self._rows = parquet.metadata.num_rows
         except (pa.ArrowInvalid, OSError) as e:
             raise ImportFileError(
                 f"{file.path} is not a Parquet file: {e}", hint="set --format if it has another format"
             ) from None
-        self._columns = dict(_leaves(self._schema))
-
-    def missing(self, columns: Sequence[str]) -> list[str]:
-        """Return the columns that the schema does not have."""
-        return [c for c in columns if c not in self._columns]
+        self._steps: dict[str, PathParts] = {}
+        for steps, _ in fields:
+            path = ".".join(steps)
+            # A name that contains dots has precedence over a path.
+            self._steps[path] = min(self._steps.get(path, steps), steps, key=len)
+        types = dict(fields)
+        self._types = {path: types[steps] for path, steps in self._steps.items()}
 
     def available(self) -> list[str]:
         """Return the dotted paths of all fields."""
-        return list(self._columns)
-
-    def may_have(self, column: str) -> bool:
-        """Whether the schema has a column."""
-        return column in self._columns
+        return list(self._steps)
 
     def last_name(self, column: str) -> str:
         """Return the name of the innermost field."""
-        names, at = self._schema, column
-        while True:
-            head = next(h for h in _prefixes(at) if h in {f.name for f in names})
-            if head == at:
-                return head
-            names, at = _item(names.field(head).type), at[len(head) + 1 :]
-
-    def unit(self, column: str) -> str:
-        """Return the unit in a column's name."""
-        return unit_in_name(column, self.available())
+        return self._steps[column][-1]
 
     def leaves(self, prefix: str) -> LeafColumns:
         """Return the numeric fields below a prefix ('' for all), and the texts of the first rows."""
-        below = {n: kind for n, kind in self._columns.items() if not prefix or n.startswith(prefix + ".")}
-        texts = [name for name, kind in below.items() if pa.types.is_string(kind) or pa.types.is_large_string(kind)]
-        return LeafColumns([name for name, kind in below.items() if _is_number(kind)], self._sample(texts))
-
-    def findings(self) -> Sequence[str]:
-        """Return nothing: Parquet files describe themselves."""
-        return ()
-
-    def heading(self) -> str:
-        """Return nothing: the file has only rows."""
-        return ""
-
-    def names_in_line(self, line: str) -> Sequence[str]:
-        """Return nothing: the schema has all names."""
-        return ()
+        below = {path: kind for path, kind in self._types.items() if not prefix or path.startswith(prefix + ".")}
+        text_paths = [path for path, kind in below.items() if kind in (pa.string(), pa.large_string())]
+        first = next(self._read(text_paths, (), SAMPLE_ROWS), None) if text_paths else None
+        texts = {path: cells.drop_null().to_pylist() for path, cells in first.columns.items()} if first else {}
+        return LeafColumns([path for path, kind in below.items() if _is_number(kind)], texts)
 
     def chunks(self, columns: Sequence[str], melted: Sequence[MeltedColumn]) -> Iterator[Chunk]:
         """Read the file from its start."""
-        columns = [c for c in columns if c in self._columns]
-        melted = [part for m in melted for part in self._expanded(m)]
-        names = list(dict.fromkeys([*columns, *(m.column for m in melted)]))
-        size, row = self.file.size, 0
+        numbers = {path for path, kind in self._types.items() if _is_number(kind)}
+        melted = [part for m in melted for part in m.expand(self._steps, numbers)]
+        return self._read([c for c in columns if c in self._steps], melted, BATCH_ROWS)
+
+    def _read(self, columns: Sequence[str], melted: Sequence[MeltedColumn], batch_rows: int) -> Iterator[Chunk]:
+        outermost = {self._steps[path][0] for path in (*columns, *(m.column for m in melted))}
+        rows = 0
         try:
             with _open_parquet(self.file) as file:
-                for batch in file.iter_batches(BATCH_ROWS, columns=self._tops(names)):
-                    row += len(batch)
-                    yield _chunk(batch, row, columns, melted, size * row // max(self._rows, 1))
-        except (pa.ArrowInvalid, pa.ArrowException, OSError) as e:
-            yield truncated_chunk(columns, row + 1, f"the file is damaged from here on: {e}", size)
+                for batch in file.iter_batches(batch_rows, columns=[n for n in self._steps if n in outermost]):
+                    rows += len(batch)
+                    yield self._chunk(batch, rows, columns, melted)
+        except (pa.ArrowException, OSError) as e:
+            yield truncated_chunk(columns, rows + 1, f"the file is damaged from here on: {e}", self.file.size)
 
-    def _expanded(self, m: MeltedColumn) -> list[MeltedColumn]:
-        """Return the columns for one ``--melt`` item. A wildcard stands for all numbers below its prefix."""
-        if not m.every_leaf:
-            return [m]
-        named = [(m.leaf(name), name) for name, kind in self._columns.items() if _is_number(kind) or m.quoted.get(name)]
-        return [MeltedColumn(metric, column) for metric, column in named if metric is not None]
+    def _chunk(self, batch: pa.RecordBatch, last: int, columns: Sequence[str], melted: Sequence[MeltedColumn]) -> Chunk:
+        def read_cells(path: str) -> pa.Array:
+            outermost, *inner = self._steps[path]
+            return reduce(_field, inner, batch.column(outermost))
 
-    def _sample(self, columns: Sequence[str]) -> dict[str, list[str]]:
-        """Return the texts of some columns in the first rows; none if the file is damaged, which `chunks` reports."""
-        if not columns:
-            return {}
-        try:
-            with _open_parquet(self.file) as file:
-                batch = next(file.iter_batches(SAMPLE_ROWS, columns=self._tops(columns)), None)
-        except pa.ArrowInvalid, pa.ArrowException, OSError:
-            return {}
-        if batch is None:
-            return {}
-        return {c: [t for t in _column_at(batch, c).to_pylist() if t is not None] for c in columns}
-
-    def _tops(self, names: Sequence[str]) -> list[str]:
-        """Return the top-level fields that hold some columns."""
-        return [f.name for f in self._schema if any(n == f.name or n.startswith(f.name + ".") for n in names)]
+        return Chunk(
+            {c: read_cells(c) for c in columns},
+            [MeasureColumn(m.metric, read_cells(m.column)) for m in melted],
+            np.arange(last - len(batch) + 1, last + 1),
+            [],
+            lambda i: json.dumps(_rows(batch.slice(i, 1))[0], default=str),
+            len(batch),
+            self.file.size * last // max(self._rows, 1),
+        )
 
 
 @contextmanager
@@ -169,9 +143,8 @@ def _record_batches(file: InputFile, batches: Iterator[tuple[pa.RecordBatch, flo
     line = 1
     try:
         for batch, share in batches:
-            single_precision = frozenset(
-                path.rpartition(".")[2] for path, kind in _leaves(batch.schema) if _item(kind) == pa.float32()
-            )
+            fields = _list_fields(batch.schema)
+            single_precision = frozenset(steps[-1] for steps, kind in fields if _item(kind) == pa.float32())
             yield batch_of_objects(_rows(batch), line, int(file.size * share), single_precision)
             line += len(batch)
     except (pa.ArrowException, OSError) as e:
@@ -191,31 +164,6 @@ def _in_microseconds(field: pa.Field) -> pa.Field:
     if pa.types.is_struct(kind):
         return field.with_type(pa.struct(map(_in_microseconds, kind)))
     return field.with_type(pa.large_list(_in_microseconds(kind.value_field))) if is_list(kind) else field
-
-
-def _chunk(
-    batch: pa.RecordBatch, last: int, columns: Sequence[str], melted: Sequence[MeltedColumn], position: int
-) -> Chunk:
-    return Chunk(
-        {c: _column_at(batch, c) for c in columns},
-        [MeasureColumn(m.metric, _column_at(batch, m.column)) for m in melted],
-        np.arange(last - len(batch) + 1, last + 1),
-        [],
-        lambda i: json.dumps(_rows(batch.slice(i, 1))[0], default=str),
-        len(batch),
-        position,
-    )
-
-
-def _column_at(batch: pa.RecordBatch, column: str) -> pa.Array:
-    names = set(batch.schema.names)
-    head = next(h for h in _prefixes(column) if h in names)
-    array, rest = batch.column(head), column[len(head) + 1 :]
-    while rest:
-        kind = _item(array.type)
-        head = next(h for h in _prefixes(rest) if h in {kind.field(i).name for i in range(kind.num_fields)})
-        array, rest = _field(array, head), rest[len(head) + 1 :]
-    return array
 
 
 def _field(array: pa.Array, name: str) -> pa.Array:
@@ -238,19 +186,10 @@ def _is_number(kind: pa.DataType) -> bool:
     return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
 
-def _prefixes(column: str) -> Iterator[str]:
-    """Yield the whole name, then its prefixes up to each dot, longest first: a name may contain dots."""
-    yield column
-    at = column.rfind(".")
-    while at > 0:
-        yield column[:at]
-        at = column.rfind(".", 0, at)
-
-
-def _leaves(fields: Sequence[pa.Field] | pa.Schema | pa.StructType) -> Iterator[tuple[str, pa.DataType]]:
-    """Yield the dotted path and the type of each field, including structs and their members."""
-    for f in fields:
-        yield f.name, f.type
-        if pa.types.is_struct(_item(f.type)):
-            for name, kind in _leaves(_item(f.type)):
-                yield f"{f.name}.{name}", pa.large_list(kind) if is_list(f.type) else kind
+def _list_fields(fields: Iterable[pa.Field]) -> Iterator[tuple[PathParts, pa.DataType]]:
+    """Yield the steps to each field and its type, including structs and their members."""
+    for field in fields:
+        yield (field.name,), field.type
+        if pa.types.is_struct(_item(field.type)):
+            for steps, kind in _list_fields(_item(field.type)):
+                yield (field.name, *steps), pa.large_list(kind) if is_list(field.type) else kind

@@ -18,7 +18,6 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import Mask
-from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.values import is_quoted_number, mixed_array
 from fluvial.producers.convert.written_values import Exactness, WrittenBytes, WrittenNumber
 from fluvial.producers.files.input_files import InputFile
@@ -34,7 +33,7 @@ from fluvial.producers.files.record_paths import (
     value_at,
 )
 from fluvial.producers.files.rejections import RejectedLine
-from fluvial.producers.files.source_files import Chunk, LeafColumns, MeasureColumn, MeltedColumn
+from fluvial.producers.files.source_files import Chunk, LeafColumns, MeasureColumn, MeltedColumn, SourceFile
 from fluvial.producers.files.typed_json import without_type_names
 
 BLOCK_BYTES = 4 << 20
@@ -78,15 +77,12 @@ def truncated_batch(line: int, reason: str, position: int) -> RecordBatch:
 ReadRecords = Callable[[int], Iterator[RecordBatch]]
 
 
-class RecordFile:
+class RecordFile(SourceFile):
     """A file of records.
 
     A column is a key or a dotted path: ``a.b.0`` is item 0 of list b in object a, ``a.b.name`` the names of all its
     items. A key that contains dots has precedence. Records without the path are null there.
     """
-
-    #: Whether records are only parts of rows, as in line protocol: a record says nothing about the columns that it lacks.
-    has_parts = False
 
     def __init__(
         self, file: InputFile, read: ReadRecords, notes: Sequence[str] = (), exploded: Sequence[str] = ()
@@ -136,10 +132,6 @@ class RecordFile:
         keys = [i for i, s in enumerate(steps) if not s.isdecimal()]
         return ".".join(steps[keys[-1] if keys else 0 :])
 
-    def unit(self, column: str) -> str:
-        """Return the unit in a column's name."""
-        return unit_in_name(column, self.available())
-
     def leaves(self, prefix: str) -> LeafColumns:
         """Return the leaves below a prefix ('' for all) in the first lines. Reads on until it finds numbers."""
         numbers: dict[str, None] = {}
@@ -164,14 +156,6 @@ class RecordFile:
     def findings(self) -> Sequence[str]:
         """Return what was inferred about the file's format."""
         return self._notes
-
-    def heading(self) -> str:
-        """Return nothing: the file has only records."""
-        return ""
-
-    def names_in_line(self, line: str) -> Sequence[str]:
-        """Return nothing: each record has its own names."""
-        return ()
 
     def records(self) -> Iterator[Record]:
         """Yield all records."""

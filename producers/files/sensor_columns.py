@@ -91,17 +91,11 @@ class SensorColumns(DerivedFile):
 
     def chunks(self, columns: Sequence[str], melted: Sequence[MeltedColumn]) -> Iterator[Chunk]:
         """Read the file from its start."""
-        melted = [part for m in melted for part in self._expand(m)]
+        numbers = self.leaves("").numbers if any(m.every_leaf for m in melted) else ()
+        melted = [part for m in melted for part in m.expand(self.available(), numbers)]
         names = dict.fromkeys([*columns, *(m.column for m in melted)])
         stacks = {name: list(map(self._groups[name].get, self._sensors)) for name in names if name in self._groups}
         stored = [name for name in names if name not in self._derived]
         stored += [column for name in stacks for column in self._groups[name].values()]
         for chunk in self._source.chunks(stored, ()):
             yield unpivot(chunk, {SENSOR: self._sensors}, stacks, columns, melted)
-
-    def _expand(self, melted: MeltedColumn) -> list[MeltedColumn]:
-        if not melted.every_leaf:
-            return [melted]
-        numbers = self.leaves("").numbers
-        measures = [name for name in self.available() if name in numbers or melted.quoted.get(name)]
-        return [MeltedColumn(metric, name) for name in measures if (metric := melted.leaf(name))]

@@ -1,12 +1,13 @@
-"""The interface of an import's file readers: they read a file in chunks of rows, with only the requested columns.
+"""The base class of an import's file readers: they read a file in chunks of rows, with only the requested columns.
 
 A column of nested records is a dotted path such as ``a.b``, and a leaf is a number or text at the end of a path. A measure is a
 column of numbers that the option ``--melt`` turns into readings: one event for each cell, whose metric names the column.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 from unicodedata import normalize
 
 import numpy as np
@@ -14,6 +15,7 @@ import pyarrow as pa
 
 from fluvial.base.formats.columnar.records import I64, Mask
 from fluvial.errors import FluvialError
+from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.written_values import Exactness
 from fluvial.producers.files.rejections import RejectedLine
 
@@ -54,6 +56,13 @@ class MeltedColumn:
         """Return the metric of the number at a path, or None if it is not one of these measures."""
         below = name if not self.column else name.removeprefix(f"{self.column}.")
         return None if name in self.without or (self.column and below == name) else below
+
+    def expand(self, columns: Iterable[str], numbers: Collection[str] = ()) -> list["MeltedColumn"]:
+        """Return the measures among some columns that this item stands for. ``numbers`` are the columns with a numeric type."""
+        if not self.every_leaf:
+            return [self]
+        measures = (column for column in columns if column in numbers or self.quoted.get(column))
+        return [MeltedColumn(metric, column) for column in measures if (metric := self.leaf(column)) is not None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,53 +120,52 @@ class Chunk:
         return len(self.line)
 
 
-class SourceFile(Protocol):
-    """The reader of one file, in any format."""
+class SourceFile(ABC):
+    """The reader of one file. The defaults suit a format with fixed columns, and with nothing around its rows."""
 
-    @property
-    def file(self) -> "InputFile":
-        """The file that is read."""
-        ...
+    file: "InputFile"
+    #: Whether records are only parts of rows, as in line protocol: a record says nothing about the columns that it lacks.
+    has_parts = False
 
-    def missing(self, columns: Sequence[str]) -> list[str]:
-        """Return the columns that the file does not have."""
-        ...
-
+    @abstractmethod
     def available(self) -> list[str]:
-        """Return the names of the available columns, for messages."""
-        ...
+        """Return the names of the available columns."""
+
+    @abstractmethod
+    def leaves(self, prefix: str) -> LeafColumns:
+        """Return the columns below a prefix ('' for all) that may be measures."""
+
+    @abstractmethod
+    def chunks(self, columns: Sequence[str], melted: Sequence[MeltedColumn]) -> Iterator[Chunk]:
+        """Read the file from its start, and yield chunks with the cells of these columns and measures."""
 
     def may_have(self, column: str) -> bool:
         """Whether rows may have a column; false only if it is certain that none has it."""
-        ...
+        return column in self.available()
+
+    def missing(self, columns: Sequence[str]) -> list[str]:
+        """Return the columns that the file does not have."""
+        return [column for column in columns if not self.may_have(column)]
 
     def last_name(self, column: str) -> str:
         """Return the last component of a column's path: the metric of its readings."""
-        ...
+        return column.strip(" ")
 
     def unit(self, column: str) -> str:
-        """Return the unit of an available column by its name or the lines below it, or ""."""
-        ...
-
-    def leaves(self, prefix: str) -> LeafColumns:
-        """Return the columns below a prefix ('' for all) that may be measures; none if columns have no types."""
-        ...
+        """Return the unit of an available column, or ""."""
+        return unit_in_name(column, self.available())
 
     def findings(self) -> Sequence[str]:
         """Return what was inferred about the file's format, for the user to check."""
-        ...
+        return ()
 
     def heading(self) -> str:
         """Return the lines above the data, except for the names of the columns."""
-        ...
+        return ""
 
     def names_in_line(self, line: str) -> Sequence[str]:
         """Return the cells of a rejected line if they look like the names of other columns, or else nothing."""
-        ...
-
-    def chunks(self, columns: Sequence[str], melted: Sequence[MeltedColumn]) -> Iterator[Chunk]:
-        """Read the file from its start, and yield chunks with the cells of these columns and measures."""
-        ...
+        return ()
 
 
 def comparable_name(name: str) -> str:

@@ -4,10 +4,11 @@ The rows are written as CSV text and passed to the CSV reader, so that header, u
 """
 
 import csv
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from html.parser import HTMLParser
-from io import StringIO
+from io import BytesIO, TextIOWrapper
 from itertools import islice
 from typing import Any
 
@@ -66,14 +67,9 @@ def open_spreadsheet(
 
     others = [name for name in names if name != chosen.name]
     note = f"sheet {chosen.name} is read, not {', '.join(others)}; choose with --sheet"
-    source = CsvFile(
-        file,
-        ",",
-        header_line=header_line,
-        blocks=lambda size: _SheetBlocks(read_rows, chosen.total_height, size, file.size, decimal or "."),
-        notes=(note,) if others and sheet is None else (),
-        error_texts=errors,
-    )
+    text = _write_csv(file, ([_format_cell(cell, decimal or ".") for cell in row] for row in read_rows()))
+    notes = (note,) if others and sheet is None else ()
+    source = CsvFile(file, ",", header_line=header_line, text=text, notes=notes, error_texts=errors)
     if further := [one.name for one in sheets if one is not chosen and _continues(source, one.iter_rows())]:
         raise ImportFileError(
             f"{path}: the sheets {', '.join([chosen.name, *further])} have the same columns",
@@ -109,13 +105,7 @@ def open_html_table(file: InputFile, encoding: str | None, header_line: int | No
     width = max(map(len, rows))
     cells = [[" ".join(cell.split()) for cell in row] + [""] * (width - len(row)) for row in rows]
     note = "an HTML table" if len(parser.tables) == 1 else f"the longest of {len(parser.tables)} HTML tables is read"
-    source = CsvFile(
-        file,
-        ",",
-        header_line=header_line,
-        blocks=lambda size: _SheetBlocks(lambda: cells, len(cells), size, file.size, "."),
-        notes=(note,),
-    )
+    source = CsvFile(file, ",", header_line=header_line, text=_write_csv(file, cells), notes=(note,))
     if any(table is not rows and _continues(source, table) for table in parser.tables):
         raise ImportFileError(
             f"{file.path} has several tables with the same columns", hint="save each one as a file of its own"
@@ -165,40 +155,20 @@ class _TableParser(HTMLParser):
             self._spanning[column] = (len(rows) - 1, len(rows) - 1 + numbers.get("rowspan", 1))
 
 
-class _SheetBlocks:
-    """Yields the rows of a sheet as blocks of CSV text. ``position`` estimates how many bytes of the file have been read."""
+def _write_csv(file: InputFile, rows: Iterable[Sequence[str]]) -> InputFile:
+    """Return the rows of a file as CSV in memory, where they take less space than the cells that they come from."""
+    with TextIOWrapper(stored := BytesIO(), "utf-8", newline="") as text:
+        csv.writer(text, lineterminator="\n").writerows(rows)
+        text.flush()
+        content = stored.getvalue()
+    return replace(file, size=len(content), open_stored=lambda: BytesIO(content))
 
-    def __init__(
-        self, rows: Callable[[], Iterable[Sequence[Any]]], height: int, size: int, file_size: int, decimal: str
-    ) -> None:
-        self._rows = rows
-        self._height = height
-        self._size = size
-        self._file_size = file_size
-        self._decimal = decimal
-        self.position = 0
-        self.damage: str | None = None
 
-    def __iter__(self) -> Iterator[bytes]:
-        text = StringIO(newline="")
-        writer = csv.writer(text, lineterminator="\n")
-        for row, cells in enumerate(self._rows(), 1):
-            writer.writerow([self._text(c) for c in cells])
-            if text.tell() >= self._size:
-                self.position = self._file_size * row // self._height
-                yield text.getvalue().encode()
-                text.seek(0)
-                text.truncate()
-        self.position = self._file_size
-        if text.tell():
-            yield text.getvalue().encode()
-
-    def _text(self, cell: Any) -> str:
-        if isinstance(cell, bool):
-            return str(cell).lower()
-        if isinstance(cell, float):
-            whole = cell.is_integer() and abs(cell) < _EXACT
-            return str(int(cell)) if whole else repr(cell).replace(".", self._decimal)
-        if isinstance(cell, datetime):  # the file has a fraction of a day
-            return (cell + timedelta(microseconds=500)).isoformat(timespec="milliseconds")
-        return cell.value if isinstance(cell, CellError) else str(cell)
+def _format_cell(cell: Any, decimal: str) -> str:
+    if isinstance(cell, bool):
+        return str(cell).lower()
+    if isinstance(cell, float):
+        return str(int(cell)) if cell.is_integer() and abs(cell) < _EXACT else repr(cell).replace(".", decimal)
+    if isinstance(cell, datetime):  # the file has a fraction of a day
+        return (cell + timedelta(microseconds=500)).isoformat(timespec="milliseconds")
+    return cell.value if isinstance(cell, CellError) else str(cell)

@@ -8,8 +8,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from itertools import islice
-from typing import Protocol
+from itertools import chain, islice
 
 from fluvial.errors import FluvialError
 from fluvial.producers.files.input_files import InputFile
@@ -76,11 +75,9 @@ def utf8_blocks(blocks: Iterator[bytes], encoding: str | None) -> Iterator[bytes
         yield first.removeprefix(codecs.BOM_UTF8)
         yield from blocks
         return
-    decoder = codecs.getincrementaldecoder(encoding)()
-    yield decoder.decode(first).removeprefix("\ufeff").encode()
-    for block in blocks:
-        yield decoder.decode(block).encode()
-    yield decoder.decode(b"", final=True).encode()
+    texts = codecs.iterdecode(chain([first], blocks), encoding)
+    yield next(texts, "").removeprefix("\ufeff").encode()
+    yield from map(str.encode, texts)
 
 
 def require_unicode(file: InputFile) -> None:
@@ -103,20 +100,8 @@ def require_unicode(file: InputFile) -> None:
             ) from None
 
 
-class TextBlocks(Protocol):
-    """A text that is read in blocks of UTF-8.
-
-    ``position`` is the number of stored bytes that have been read. ``damage`` is the reason if the text ends early.
-    """
-
-    position: int
-    damage: str | None
-
-    def __iter__(self) -> Iterator[bytes]: ...
-
-
 class TextBlockReader:
-    """Reads a text file in blocks of UTF-8. ``position`` counts the stored bytes."""
+    """Reads a text file in blocks of UTF-8. ``position`` is the number of stored bytes that have been read."""
 
     def __init__(self, file: InputFile, size: int, encoding: str | None = None) -> None:
         self._file = file

@@ -49,7 +49,6 @@ from fluvial.producers.files.importing import (
     dry_run_file,
 )
 from fluvial.producers.files.input_files import InputFile
-from fluvial.producers.files.record_file import RecordFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.kafka_clock import broker_clock, clock_from, read_newest_timestamp
@@ -235,7 +234,7 @@ def _describe_parts(plan: ImportPlan, sources: Sequence[SourceFile]) -> Headers:
 
     With a check of several columns, the lines must be whole rows, because it can only be evaluated for those.
     """
-    has_parts = all(isinstance(source, RecordFile) and source.has_parts for source in sources)
+    has_parts = all(source.has_parts for source in sources)
     if plan.table is None or not has_parts or any(len(check.columns) > 1 for check in plan.table.checks):
         return []
     return [(UNSTATED_HEADER, ALL_NULLS.encode())]

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 
-from fluvial.producers.files.record_file import RecordFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.plan.graph import Catalog
@@ -30,7 +29,7 @@ def find_replaced_table(catalog: Catalog, topic: str, sources: Sequence[SourceFi
             hint="INSERT its rows into a table without the option external, and correct them there",
         )
     for source in sources:
-        if isinstance(source, RecordFile) and source.has_parts:
+        if source.has_parts:
             raise ImportFileError(
                 f"{source.file.path}: a line of this format may be only a part of an event, but --replace takes whole events",
                 hint="write the corrected events as CSV, JSON or Parquet, with all their columns",
