@@ -68,16 +68,12 @@ def _sections() -> Iterator[str]:
 def _table(section: str, fields: Mapping[str, FieldInfo], first_sections: dict[str, str]) -> Iterator[str]:
     """Yield the table of a section. ``first_sections`` has the first section with each row, to which later ones refer."""
     yield from ("| name | default | meaning |", "|---|---|---|")
-    names_by_first_section: dict[str, list[str]] = {}
     for name, field in fields.items():
         default = "" if field.default is None else f"`{json.dumps(field.default, default=str)}`"
         row = f"| `{name}` | {default} | {cell(_description(field))} |"
-        if first_sections.setdefault(row, section) == section or default or not field.description:
-            yield row
-        else:
-            names_by_first_section.setdefault(first_sections[row], []).append(f"`{name}`")
-    for first, names in names_by_first_section.items():
-        yield f"| {', '.join(names)} | | as in [{first}](#{first}) |"
+        first = first_sections.setdefault(row, section)
+        is_repeated = first != section and field.description and not default
+        yield f"| `{name}` | | as in [{first}](#{first}) |" if is_repeated else row
     yield ""
 
 
