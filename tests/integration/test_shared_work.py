@@ -11,8 +11,8 @@ from fluvial.base.transport.deployment import read_deployment
 from fluvial.deployment.changes.deployed import delete_checkpoints
 from fluvial.deployment.changes.views.deployed_tables import DeployedCheckpoints
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
+from fluvial.stream_apps.views.runtime import first_rows
 from fluvial.stream_apps.views.runtime.view_operator import split_runners
-from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from support.released_plans import in_version
 from support.view_deployments import ViewDeployment, deployed_views
@@ -108,7 +108,7 @@ def test_reader_falls_back_to_its_own_copy_and_continues_a_slow_view(cluster_set
         before.publish("sales", SALES[:20])
         before.catch_up()
         views = declare_reader(before, SALES[:20])
-        with mock.patch.object(ViewRunner, "read_published", side_effect=ViewResourceError("full", hint="add room")):
+        with mock.patch.object(first_rows, "read_published", side_effect=ViewResourceError("full", hint="add room")):
             run("apply")
         assert (views.differences(), count_copies(views)) == ({}, 2)
 

@@ -9,9 +9,10 @@ from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.epochs.input import EpochInput
 from fluvial.stream_apps.views.runtime.mark_requests import MarkRequests
+from fluvial.stream_apps.views.runtime.refreshes import RunnerOutput
 from fluvial.stream_apps.views.runtime.schedule import RefreshCause
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.stream_apps.views.runtime.view_runner import RunnerOutput, ViewRunner
+from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import ClockGrammar, draw_view

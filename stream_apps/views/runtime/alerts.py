@@ -10,7 +10,7 @@ slow worker reads that mark. Their rows are deferred: they fire afterwards, and 
 
 import json
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -19,7 +19,8 @@ import pyarrow as pa
 from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.base.formats.columnar.records import I64, Column
 from fluvial.base.formats.durations import HOUR_MS
-from fluvial.base.transport.deployment import Rebuild
+from fluvial.base.formats.row_versions import MAX_OFFSET
+from fluvial.base.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.stream_apps.checkpoints.chunked_dict import ChunkedDict, join_blocks
 from fluvial.stream_apps.checkpoints.snapshots import State, blocks_of
 from fluvial.stream_apps.declare.alerts import ALERT_ROW, FIRING, SUPPRESSED
@@ -27,6 +28,8 @@ from fluvial.stream_apps.plan.views.nodes import SIGN
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.messages.marks import AlertMark
 from fluvial.stream_apps.views.runtime.alert_rows import AlertRows, Identity
+from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
+from fluvial.stream_apps.views.runtime.refreshes import Refresh
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
 # An alert with an older time is suppressed if a newer one of its key fires together with it.
@@ -82,6 +85,30 @@ class ViewAlerts:
         self._updated_at = -1
         self.pending: dict[Identity, int] = {}
         self.has_begun = False
+
+    def follow(
+        self, refresh: Refresh, mark: AlertMark | None, deployment: DeploymentRecord, *, is_consistent: bool
+    ) -> Iterator[Mapping[str, Column]]:
+        """Take the changes and any mark of a refresh, and yield the alerts that fire or resolve.
+
+        ``is_consistent`` says whether the view's published rows are now the result of its query.
+        """
+        if refresh.changes is not None:
+            self.observe(drop_frozen(self._view, refresh.changes, deployment), refresh.offset)
+        if refresh.finished_before is not None:
+            yield from self._update_or_defer(MAX_OFFSET, refresh)
+        if mark is not None:
+            self.apply_mark(mark)
+            if mark.through is not None and is_consistent:
+                yield from self._update_or_defer(mark.through, refresh)
+
+    def _update_or_defer(self, through: int, refresh: Refresh) -> Iterator[Mapping[str, Column]]:
+        if refresh.ends_purge:
+            self.drop_vanished_rows()
+        if not self.has_begun:
+            self.defer_rows()
+        elif columns := self.update(through, refresh.offset, refresh.time_ms):
+            yield columns
 
     def observe(self, changes: pa.Table, offset: int) -> None:
         """Note the changes of the view's last node."""

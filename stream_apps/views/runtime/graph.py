@@ -23,11 +23,12 @@ from fluvial.errors import FluvialError
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.plan.views.graph import number_groups
 from fluvial.stream_apps.views.messages.shuffle import Piece, Routes
+from fluvial.stream_apps.views.runtime.refreshes import RunnerOutput
 from fluvial.stream_apps.views.runtime.schedule import cut_batch
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, share_changes
 from fluvial.stream_apps.views.runtime.view_operator import GraphOutput, ViewOperator
-from fluvial.stream_apps.views.runtime.view_runner import RunnerOutput, ViewRunner
+from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.worker.branch import Branch, Graph
 from fluvial.stream_apps.worker.isolation.stopwatch import StatementInterruptedError, Stopwatch
@@ -236,7 +237,7 @@ def _list_runners(views: Sequence[ViewOperator]) -> dict[ViewRunner, ViewOperato
 
 
 def _list_scanned(runner: ViewRunner, runners_of_view: Iterable[ViewRunner]) -> tuple[ViewRunner, ...]:
-    return tuple(other for other in runners_of_view if other.view.name in runner.scanned_names)
+    return tuple(other for other in runners_of_view if other.view.name in runner.scans.names)
 
 
 def _list_pieces(routes: Routes, runner: ViewRunner) -> tuple[Piece, ...]:

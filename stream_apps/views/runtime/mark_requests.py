@@ -71,8 +71,8 @@ class MarkRequests:
             newest_epoch=own.input.newest_epoch,
             finished_epoch=own.input.finished_epoch,
             left_out_epoch=max(runner.input.failed_epoch for runner in runners),
-            refreshes=sum(runner.refreshes for runner in (own, *continuing)),
-            published_before=min((runner.published_before for runner in dirty), default=0),
+            refreshes=sum(runner.activity.refreshes for runner in (own, *continuing)),
+            published_before=min((runner.activity.published_before for runner in dirty), default=0),
         )
 
     def _find_rows_due(self, runners: Sequence[ViewRunner]) -> float:
@@ -81,7 +81,7 @@ class MarkRequests:
         if not view.declared.lag_ms or not view.has_clock:
             return 0.0
         due_ms, searched_after = self._rows_due
-        refreshes = sum(runner.refreshes for runner in runners)
+        refreshes = sum(runner.activity.refreshes for runner in runners)
         if refreshes != searched_after and not any(runner.input.is_in_epoch for runner in runners):
             clocks = (clock for runner in runners for clock in runner.list_clock_filters())
             due_ms = min((clock.find_next_change(view.declared.lag_ms) for clock in clocks), default=math.inf)
@@ -90,7 +90,9 @@ class MarkRequests:
 
     def list_unpublished_offsets(self, runners: Sequence[ViewRunner]) -> list[int]:
         """Return for each runner or alert that waits for a refresh the offset from which on it does."""
-        offsets = [runner.published_before for runner in runners if runner.is_dirty or self._needs_memory_mark(runner)]
+        offsets = [
+            runner.activity.published_before for runner in runners if runner.is_dirty or self._needs_memory_mark(runner)
+        ]
         alert_offset = self._find_pending_alert(runners[-1])
         return offsets if alert_offset is None else [*offsets, alert_offset]
 
@@ -108,7 +110,7 @@ class MarkRequests:
             self._add_marks(output, self._list_unmarked(runners))
 
     def _list_unmarked(self, runners: Sequence[ViewRunner]) -> list[ViewRunner]:
-        return [runner for runner in runners if runner.view.name in self._due_names and not runner.awaits_mark]
+        return [runner for runner in runners if runner.view.name in self._due_names and not runner.activity.awaits_mark]
 
     def _is_rested(self, runner: ViewRunner) -> bool:
         """Return whether the timer has fired since its last mark, and late enough for its lag and its last refresh."""
@@ -116,7 +118,9 @@ class MarkRequests:
             recent_times = self._timer.recent_times.get(self._step.view.name, ())
             if not self._timer.starts_epochs or time_of(runner.input.finished_epoch) in recent_times:
                 return False
-        return self._timer.now > runner.marked_at + (_choose_rest(runner) if self._timer.measures_costs else 0.0)
+        return self._timer.now > runner.activity.marked_at + (
+            _choose_rest(runner) if self._timer.measures_costs else 0.0
+        )
 
     def _needs_memory_mark(self, runner: ViewRunner) -> bool:
         """Return whether a runner needs a mark only in order to get this worker's memory limit.
@@ -147,7 +151,7 @@ class MarkRequests:
         context = self._context
         memory_mb = context.settings.view_memory_mb
         for runner in runners:
-            runner.expect_mark(self._timer.now)
+            runner.activity.expect_mark(self._timer.now)
             name = runner.view.name
             if self._needs_alert_mark(runner):
                 mark = AlertMark(MAX_OFFSET).as_record(context.plan, context.partition, name, context.generation)
@@ -166,4 +170,4 @@ def can_continue(runner: ViewRunner) -> bool:
 def _choose_rest(runner: ViewRunner) -> float:
     """Return how many seconds apart the refreshes of a runner should be, judging by the cost of the last one."""
     is_busy = runner.schedule.unrefreshed_bytes and runner.is_dirty and not runner.input.is_due
-    return runner.statement_seconds / (BUSY_SHARE if is_busy else IDLE_SHARE)
+    return runner.activity.statement_seconds / (BUSY_SHARE if is_busy else IDLE_SHARE)

@@ -24,8 +24,9 @@ from fluvial.stream_apps.views.messages.bundles import BundledRecords
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.messages.shuffle import Sending, ShuffledRecords
 from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
+from fluvial.stream_apps.views.runtime.refreshes import Refresh, RunnerOutput
 from fluvial.stream_apps.views.runtime.switchover import Switchover
-from fluvial.stream_apps.views.runtime.view_runner import Refresh, RunnerOutput, ViewRunner
+from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.stream_apps.views.storage.changes import Failure
 from fluvial.stream_apps.worker.operators.protocol import (
     EncodedColumns,

@@ -28,15 +28,17 @@ from fluvial.stream_apps.views.messages.bundles import route_bundles
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.messages.shuffle import Routes, name_recipient, parse_recipient, route_records
+from fluvial.stream_apps.views.runtime.first_rows import add_scanned_rows, add_table_rows, read_published
 from fluvial.stream_apps.views.runtime.frozen_rows import FrozenScan
 from fluvial.stream_apps.views.runtime.mark_requests import MarkRequests
 from fluvial.stream_apps.views.runtime.outputs import ViewOutputs
 from fluvial.stream_apps.views.runtime.progress import ViewProgress
+from fluvial.stream_apps.views.runtime.refreshes import Refresh, RunnerOutput
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.switchover import Switchover
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, apply_slices, open_table, report_outcomes
-from fluvial.stream_apps.views.runtime.view_runner import Refresh, RunnerOutput, ViewRunner
+from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
 from fluvial.stream_apps.views.storage.store import Store
@@ -169,8 +171,8 @@ class ViewOperator(Operator):
                 self._restore_runner(runner, running[runner.view.name])
                 continue
             if self.table is not None:
-                runner.begin_with(self.table, frozen)
-            runner.add_first_rows(continued, self.table, scanned)
+                add_table_rows(runner, self.table, frozen)
+            add_scanned_rows(runner, continued, self.table, scanned)
         self._update_progress()
 
     def continue_after(self, settled: Sequence["ViewOperator"]) -> None:
@@ -182,7 +184,7 @@ class ViewOperator(Operator):
     def read_published(self) -> Iterator[ViewChanges]:
         """Yield the rows that the view has published in this partition, as additions at offset 0."""
         running = {runner.view.name: runner for runner in self.runners}
-        for rows in self.runners[-1].read_published(running, self.table):
+        for rows in read_published(self.runners[-1], running, self.table):
             output = StageOutput()
             self.outputs.add_results(output, self.view, RunnerOutput({0: Refresh(0, 0, rows)}))
             yield from cast(list[ViewChanges], output.changes)
@@ -332,8 +334,9 @@ class ViewOperator(Operator):
 
     def _update_progress(self) -> None:
         dirty = [runner for runner in self.runners if runner.is_dirty]
-        self.dirty_since_ms = min((one.dirty_since_ms for one in dirty if one.dirty_since_ms is not None), default=None)
-        self.has_temporary_files = any(runner.has_sorted for runner in dirty)
+        times = (runner.activity.dirty_since_ms for runner in dirty)
+        self.dirty_since_ms = min((time_ms for time_ms in times if time_ms is not None), default=None)
+        self.has_temporary_files = any(runner.activity.has_sorted for runner in dirty)
         self.progress = self._marks.review(self.runners, dirty, self._newest_event_ms)
 
     def ledger(self) -> dict[str, int] | None:

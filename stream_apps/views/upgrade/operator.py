@@ -20,10 +20,11 @@ from fluvial.stream_apps.views.epochs.input import EpochInput
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import EpochMark, ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.messages.shuffle import Routes, Sender, name_recipient, read_pieces
+from fluvial.stream_apps.views.runtime.refreshes import Refresh
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
 from fluvial.stream_apps.views.runtime.view_operator import StoredCounts, ViewOperator
-from fluvial.stream_apps.views.runtime.view_runner import Refresh, StoredPosition, ViewRunner
+from fluvial.stream_apps.views.runtime.view_runner import StoredPosition, ViewRunner
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.upgrade.private_copies import COPY, convert_copy
 from fluvial.stream_apps.worker.operators.batch import EVENT
@@ -85,11 +86,11 @@ class _Runner(ViewRunner):
             super()._compute(refresh, table, report_progress, is_backlog=is_backlog)
             return
         self.input.admit_portion(is_backlog=is_backlog)
-        request = RefreshRequest(is_backlog, table=table, halves_subqueries=True, find_frontiers=self._find_frontiers)
+        request = RefreshRequest(is_backlog, table=table, halves_subqueries=True, find_frontiers=self.find_frontiers)
         computed = self.dataflow.refresh(request)
         refresh.changes = computed.last_changes
         refresh.failures = computed.failures
-        refresh.messages = self._list_messages(computed, {}, 0)
+        refresh.messages = self.exchanges.list_messages(computed, {}, 0)
 
 
 class EarlyPlanOperator(ViewOperator):
