@@ -11,8 +11,10 @@ A manifest is a header and a compressed JSON body: ``{"format": N, "manifest": [
 never changes, because some earlier releases would take another one for damage, and delete the checkpoint.
 """
 
+import contextlib
 import hashlib
 import json
+import mmap
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -25,7 +27,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.base.formats.columnar.hashing import hash_blocks
-from fluvial.base.formats.columnar.record_arrays import mapped
 from fluvial.base.formats.versions import CHECKPOINT
 from fluvial.errors import CheckpointError, UnknownFormatError
 from fluvial.stream_apps.checkpoints.snapshots import Blocks
@@ -196,7 +197,20 @@ def empty_array(stored: StoredArray) -> NDArray[Any]:
     """
     if sum(b.rows for b in stored.blocks) != stored.shape[0]:
         raise CheckpointError("an array of a checkpoint has the wrong number of rows", hint=_HINT)
-    return mapped(prod(stored.shape), np.dtype(stored.dtype)).reshape(stored.shape)
+    return _map_zeros(prod(stored.shape), np.dtype(stored.dtype)).reshape(stored.shape)
+
+
+def _map_zeros(n: int, kind: np.dtype[Any]) -> NDArray[Any]:
+    """Return n zeroed rows that take no memory until they are used, and none after they are deleted.
+
+    The C library would keep freed arrays of up to 32 MB, for each thread.
+    """
+    if n * kind.itemsize < 1 << 20:
+        return np.zeros(n, kind)
+    memory = mmap.mmap(-1, n * kind.itemsize, mmap.MAP_PRIVATE)
+    with contextlib.suppress(OSError, AttributeError):  # not every system has huge pages
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return np.frombuffer(memory, kind)
 
 
 def block_hashes(parts: Blocks, seed: int) -> NDArray[np.uint64]:

@@ -2,9 +2,6 @@
 
 A `State` maps names to parts. A part is an array, which is stored in blocks of rows; or a segment (`Immutable`), which is
 uploaded once as a file; or a group of segments.
-
-Processing waits while a copy is made, so it has to be fast. Writing to memory for the first time takes ten times as long as
-later, so a `SnapshotBuffer` is allocated and touched beforehand, in the background.
 """
 
 from abc import ABC, abstractmethod
@@ -16,11 +13,9 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.base.formats.columnar.record_arrays import mapped
 from fluvial.base.formats.columnar.records import I64
 
 BLOCK_BYTES = 128 << 10
-_PAGE, _LINE = 4096, 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,28 +144,6 @@ def blocks_of(part: NDArray[Any] | Blocks) -> Blocks:
 def arrays_of(state: State) -> dict[str, Any]:
     """Return the arrays of a state without their division into blocks."""
     return {name: part.array if isinstance(part, Blocks) else part for name, part in state.items()}
-
-
-class SnapshotBuffer:
-    """Memory for copies that has already been touched. What does not fit is allocated separately."""
-
-    def __init__(self, size: int) -> None:
-        self._free = mapped(size, np.dtype(np.uint8))
-        self._free[::_PAGE] = 0
-
-    def empty[T: np.generic](self, shape: tuple[int, ...], dtype: type[T]) -> NDArray[T]:
-        """Return an uninitialised array."""
-        size = prod(shape) * np.dtype(dtype).itemsize
-        if size > len(self._free):
-            return np.empty(shape, dtype)
-        taken, self._free = self._free[:size], self._free[-(-size // _LINE) * _LINE :]
-        return taken.view(dtype).reshape(shape)
-
-    def copy[T: np.generic](self, array: NDArray[T]) -> NDArray[T]:
-        """Return a copy."""
-        out = self.empty(array.shape, array.dtype.type)
-        np.copyto(out, array)
-        return out
 
 
 def rows_as_array(row_class: type[NamedTuple], rows: Iterable[tuple[int, ...]]) -> NDArray[np.int64]:

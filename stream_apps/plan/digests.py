@@ -1,27 +1,10 @@
 """Digests, by which a checkpoint says which declaration its state belongs to.
 
-A digest is a short hash. The operators of tables and views compare their `Fingerprint` with the digest in a checkpoint before
+A digest is a short hash. The operators of tables and views compare theirs with the one in a checkpoint before
 they continue its state.
 """
 
 import hashlib
-from dataclasses import dataclass
-
-from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
-
-
-@dataclass(frozen=True, slots=True)
-class Fingerprint:
-    """The digest of a declaration."""
-
-    digest: str
-
-    def matches(self, stored: str) -> bool:
-        """Return whether a checkpoint with the ``stored`` digest was made by this declaration.
-
-        The stored digest may lack the suffix that covers the definitions which Python functions use.
-        """
-        return stored in list_stored_forms(self.digest)
 
 
 def digest_text(text: str) -> str:

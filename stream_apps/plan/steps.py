@@ -14,13 +14,11 @@ class Step(ABC):
 
     Attributes:
         operator: the class that executes it, as ``module:Class`` below `fluvial.stream_apps`. It is a name, so that
-            planning loads no engine, and a worker only those that it runs.
-        graph: the name, in the same form, of the class that computes the work which several steps share, if there is one.
+            planning does not load the runtime.
         can_be_isolated: whether a worker may pause it, or run it apart from the other steps.
     """
 
     operator: ClassVar[str]
-    graph: ClassVar[str | None] = None
     can_be_isolated: ClassVar[bool] = False
 
     @property
@@ -63,6 +61,6 @@ class Step(ABC):
         """Whether the step may go on after records were lost. Its results are then those of the remaining records."""
         return True
 
+    @abstractmethod
     def describe(self) -> dict[str, str]:
         """Return a text for each part of its declaration. Checkpoints store these, so that a plan can name what has changed."""
-        return {}

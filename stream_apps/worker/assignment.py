@@ -242,7 +242,6 @@ class Assignment:
                 component["arrays"] = arrays_of(component["arrays"])
             await self._restore_stage(stage, snapshot, seeds)
             stage.unread_offsets = previous.unread_offsets
-            stage.newest_record_ms = previous.newest_record_ms
             if stage.branches:
                 state.replace_stage(stage)
                 self.context.metrics.assigned(stage)

@@ -11,7 +11,8 @@ from faust.types import TP
 
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.base.transport.gaps import GAP_HINT, Gap
-from fluvial.stream_apps.worker.stage import Branch, PartitionStage
+from fluvial.stream_apps.worker.branch import Branch
+from fluvial.stream_apps.worker.stage import PartitionStage
 
 
 @dataclass(frozen=True, slots=True)

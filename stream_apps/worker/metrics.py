@@ -219,7 +219,7 @@ def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
     times = {}
     live_offset = stage.live_offset
     for branch in stage.branches:
-        if branch.operator.lag_metric is metrics.VIEW_LAG:
+        if branch.operator.reports_lag:
             has_unread = stage.is_backlog or branch.next_offset < live_offset
             since_ms = branch.operator.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
             times[branch.step.name] = None if since_ms is None else since_ms + branch.step.lag_ms

@@ -12,12 +12,14 @@ as ticks. A `Flow` is one batch on its way through one branch.
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from pkgutil import resolve_name
 from typing import Any
 
 import numpy as np
 
 from fluvial.base.diagnostics.housekeeping import isolated
 from fluvial.base.diagnostics.metrics import LEFT_OUT, MetricSpec
+from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.columnar.records import I64, RecordColumns, RowError, before_offset
 from fluvial.base.formats.division import SLOT_BITS
 from fluvial.base.transport.dead_letter_limit import CheckedRecords, DeadLetterLimit
@@ -26,10 +28,9 @@ from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.errors import CheckpointError
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.keys import DIVISION, SHARES_BLOCKS
-from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.plan.steps import Step
-from fluvial.stream_apps.worker.branch import Branch
+from fluvial.stream_apps.worker.branch import Branch, Graph
 from fluvial.stream_apps.worker.isolation.stopwatch import StatementInterruptedError, Stopwatch
 from fluvial.stream_apps.worker.isolation.suspended import Pause, can_pause
 from fluvial.stream_apps.worker.operators.batch import EVENT, StageBatch, Unpacked, take_batch
@@ -41,13 +42,13 @@ from fluvial.stream_apps.worker.operators.protocol import (
     StageOutput,
     ignore_progress,
 )
-from fluvial.stream_apps.worker.operators.registry import build_graph, build_operator
 from fluvial.stream_apps.worker.rebuilds import StageRebuilds
 from fluvial.stream_apps.worker.stage_state import BranchCodec
 from fluvial.stream_apps.worker.usage import USAGE
-from fluvial.stream_apps.worker.validation import EventDecoder, Rejection, decode_and_validate
+from fluvial.stream_apps.worker.validation import Rejection, decode_and_validate
 
-__all__ = ["Branch", "EventDecoder", "PartitionStage"]
+# Like the classes of operators, it is named as text, because the code of views imports the worker.
+_GRAPH = "fluvial.stream_apps.views.runtime.graph:ViewGraph"
 
 
 class PartitionStage:
@@ -61,7 +62,7 @@ class PartitionStage:
         self,
         plan: TopicPlan,
         partition: int,
-        decoder: EventDecoder,
+        decoder: Decoder,
         *,
         limit: DeadLetterLimit,
         max_ahead_ms: int,
@@ -95,14 +96,13 @@ class PartitionStage:
         )
         self.usage = self._context.usage
         self.codec = BranchCodec(plan, partition, self.rebuilds)
-        self._graph = build_graph(plan, self.rebuilds)
+        self._graph: Graph = resolve_name(_GRAPH)(plan, self.rebuilds)
         self.dead_lettered = 0
         self.records = 0
         self.ticks = 0
         self.skipped = 0
-        # How many offsets followed the last batch when it was fetched, and the timestamp of its last record.
+        # How many offsets followed the last batch when it was fetched.
         self.unread_offsets = 0
-        self.newest_record_ms: int | None = None
         #: Whether `join_views` is due even without a batch, as for a view that was suspended in the checkpoint.
         self.has_restored_copies = False
         self.report_progress: Callable[[], None] = ignore_progress
@@ -123,7 +123,8 @@ class PartitionStage:
     def new_branch(self, step: Step, predecessor: Operator | None = None) -> Branch:
         """Return a branch with an empty state. In a reload, ``predecessor`` is the operator whose state it is about to get."""
         context = replace(self._context, generation=self.rebuilds.generation(step.name), predecessor=predecessor)
-        return Branch(step, build_operator(step, context), self.rebuilds.first_offset(step.name))
+        operator: Operator = resolve_name(step.choose_operator())(step, context)
+        return Branch(step, operator, self.rebuilds.first_offset(step.name))
 
     def with_branches(self, branches: Sequence[Branch]) -> "PartitionStage":
         """Return a stage of the same partition in which a lane can `advance` other branches."""
@@ -216,17 +217,15 @@ class PartitionStage:
         batch, errors = early[1] if early and early[0] is records else self.validate(records)
         errors = [error for error in errors if records.offset[error.row] >= live_offset]
         self._count_records(records, errors, batch.unpacked)
-        if batch.unpacked is not None and (
-            unrouted := batch.unpacked.packed.unrouted
-        ):  # the backlog is before the router
+        if batch.unpacked is not None and (unrouted := batch.unpacked.packed.unrouted):
+            # The backlog is before the router.
             log_end = max(log_end, records.next_offset) + unrouted
         self.ticks += int(((batch.kind != EVENT) & (batch.offset >= live_offset)).sum())
         output = StageOutput(
             dead=dead_letters(records, errors),
             records=len(batch.unpacked.packed.records if batch.unpacked else records),
         )
-        live = [branch for branch in self.branches if branch.next_offset == live_offset]
-        slots = self._run(live, Flow(records, batch, log_end, output))
+        slots = self._run(self.live_branches(), Flow(records, batch, log_end, output))
         if batch.unpacked is not None:
             output.dead.extend(packed_dead_letters(batch.unpacked.packed, batch.unpacked.list_errors(slots)))
         if self.stopwatch is not None or self._read_offset:
@@ -234,8 +233,6 @@ class PartitionStage:
         output.dead.sort(key=lambda letter: letter.fields["offset"])
         self.dead_lettered += len(output.dead)
         self.unread_offsets = max(log_end - records.next_offset, 0)
-        if len(records):
-            self.newest_record_ms = int(records.timestamp[-1])
         return output
 
     def _count_records(self, records: RecordColumns, errors: list[RowError], unpacked: Unpacked | None) -> None:
@@ -287,8 +284,7 @@ class PartitionStage:
             for name in (branch.step.name for branch in group):
                 batch = self.rebuilds.skip_erased(name, unseen)
                 flows[name] = Flow(records, batch, whole.log_end, whole.output, report_progress=self._end_lap)
-            if self._graph is not None:
-                self._graph.process(group, flows, self.stopwatch)
+            self._graph.process(group, flows, self.stopwatch)
         rejections = [one for branch in branches for one in self._run_branch(branch, flows[branch.step.name])]
         if whole.batch.unpacked is None:
             whole.output.dead.extend(dead_letters(records, list(self._errors_of(records, rejections))))
@@ -336,9 +332,8 @@ class PartitionStage:
 
     def join_views(self) -> None:
         """Let the views that have reached others share their work."""
-        if self._graph is not None:
-            for group in _group_by_offset(self.branches).values():
-                self._graph.join(group, self.report_progress)
+        for group in _group_by_offset(self.branches).values():
+            self._graph.join(group, self.report_progress)
         self.has_restored_copies = False
 
     def flush(self, request: Flush) -> StageOutput:
@@ -389,16 +384,9 @@ class PartitionStage:
         """Return the approximate size of a snapshot. Safe to call while records are processed."""
         return sum(branch.operator.state_bytes() for branch in self.branches)
 
-    def snapshot_buffer(self) -> SnapshotBuffer:
-        """Return memory for a snapshot. Safe to call while records are processed."""
-        state_bytes = self.state_bytes()
-        reserve_bytes = min(state_bytes, 1 << 20)  # touching a megabyte takes longer than copying a small state
-        return SnapshotBuffer(int(1.05 * state_bytes) + reserve_bytes)
-
-    def state(self, buffer: SnapshotBuffer | None = None) -> dict[str, Any]:
-        """Return a snapshot, allocated from ``buffer``: plain values, and arrays by operator under ``"components"``."""
-        buffer = buffer or SnapshotBuffer(0)
-        components = self.codec.encode(self.branches, buffer)
+    def state(self) -> dict[str, Any]:
+        """Return a snapshot: plain values, and arrays by operator under ``"components"``."""
+        components = self.codec.encode(self.branches)
         if self.stopwatch is not None:
             for branch in self.branches:
                 branch.save(components)
@@ -410,7 +398,7 @@ class PartitionStage:
             "revision": self.rebuilds.deployment.revision,
             "declared": {
                 **self.codec.declarations,
-                **{step.name: parts for step in self.plan.steps if (parts := step.describe())},
+                **{step.name: step.describe() for step in self.plan.steps},
             },
             "records": self.records,
             "ticks": self.ticks,
@@ -428,7 +416,7 @@ class PartitionStage:
         if running := [branch for branch in branches if not branch.is_suspended]:
             source_names = {branch.operator.shares for branch in running}
             sources = [branch for branch in self.branches if branch.step.name in source_names]
-            components = self.codec.encode([*sources, *running], SnapshotBuffer(0))
+            components = self.codec.encode([*sources, *running])
             for branch in running:
                 branch.save(components)
         return [branch.saved or branch for branch in branches]

@@ -10,8 +10,9 @@ from typing import Any
 
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.errors import CheckpointError
-from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, part_of
+from fluvial.stream_apps.checkpoints.snapshots import part_of
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX
+from fluvial.stream_apps.declare.digest_suffixes import list_stored_forms
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.branch import Branch
 from fluvial.stream_apps.worker.left_out import PAUSED, Components, select_left_out
@@ -37,14 +38,14 @@ class BranchCodec:
         self.declarations: dict[str, Any] = {}
         self.has_outdated_digests = False
 
-    def encode(self, branches: Sequence[Branch], buffer: SnapshotBuffer) -> dict[str, dict[str, Any]]:
+    def encode(self, branches: Sequence[Branch]) -> dict[str, dict[str, Any]]:
         """Return the components of some branches, by name."""
-        return {branch.step.name: self._encode_branch(branch, buffer) for branch in branches}
+        return {branch.step.name: self._encode_branch(branch) for branch in branches}
 
-    def _encode_branch(self, branch: Branch, buffer: SnapshotBuffer) -> dict[str, Any]:
+    def _encode_branch(self, branch: Branch) -> dict[str, Any]:
         operator = branch.operator
         return {
-            "fingerprint": operator.fingerprint.digest,
+            "fingerprint": operator.digest,
             "generation": self._rebuilds.generation(operator.name),
             "next_offset": branch.next_offset,
             "records": branch.records,
@@ -53,7 +54,7 @@ class BranchCodec:
             **({"moved": branch.moved} if branch.moved else {}),
             "owner": operator.name,
             "head": operator.name,
-            "arrays": operator.state(buffer),
+            "arrays": operator.state(),
             **operator.summarize(),
             **({SHARES: operator.shares} if operator.shares else {}),
             **({"sends_for": others} if (others := operator.sends_for) else {}),
@@ -100,12 +101,13 @@ class BranchCodec:
 
     def _restore_branch(self, branch: Branch, stored: Mapping[str, Any]) -> None:
         operator = branch.operator
-        if not operator.fingerprint.matches(stored["fingerprint"]):
+        # The stored digest may lack the suffix that covers the definitions which Python functions use.
+        if stored["fingerprint"] not in list_stored_forms(operator.digest):
             operator.check_libraries(stored["fingerprint"])
             # Its rows would have other values, but the write timestamps of the existing ones.
             subject = operator.name.removeprefix(REPLACED_VIEW_PREFIX).replace(TABLE_PREFIX, "table ")
             raise CheckpointError(f"{subject} has changed since the last checkpoint of {self._place}", hint=APPLY_HINT)
-        self.has_outdated_digests |= stored["fingerprint"] != operator.fingerprint.digest
+        self.has_outdated_digests |= stored["fingerprint"] != operator.digest
         operator.restore(stored["arrays"])
         branch.records = int(stored["records"])
         branch.dead_lettered = int(stored["dead_lettered"])

@@ -8,7 +8,6 @@ pack of many records of a table. The packs are opened, and their contents are va
 from dataclasses import dataclass, replace
 from functools import partial
 from pkgutil import resolve_name
-from typing import Protocol
 
 import numpy as np
 
@@ -34,14 +33,8 @@ class Rejection:
     message: str
 
 
-class EventDecoder(Protocol):
-    """A decoder of a topic's events."""
-
-    def decode(self, records: RecordColumns) -> EventColumns: ...
-
-
 def decode_and_validate(
-    records: RecordColumns, decoder: EventDecoder, plan: TopicPlan, *, max_ahead_ms: int
+    records: RecordColumns, decoder: Decoder, plan: TopicPlan, *, max_ahead_ms: int
 ) -> tuple[StageBatch, list[RowError]]:
     """Decode a batch, and return its valid records and an error for each other one.
 
@@ -55,7 +48,7 @@ def decode_and_validate(
     packed, pack_errors = open_packs(records, plan.origin_topic)
     events = decoder.decode(packed.records)
     guesses = header_values(records, GUESSED_HEADER)
-    if guesses is not None and (guesses.length >= 0).any() and plan.tables and isinstance(decoder, Decoder):
+    if guesses is not None and (guesses.length >= 0).any() and plan.tables:
         step = plan.tables[0]
         refuse_misrouted = resolve_name(step.guess_check)
         events = refuse_misrouted(step.table, decoder, packed, events, records.offset[guesses.length >= 0])

@@ -85,7 +85,7 @@ class ExpiringCluster(Cluster):
                 frozen = {}
                 for operator in stage.operators_of(ViewOperator):
                     times = dict(list(operator.summarize().get(FROZEN_NODES, {}).items())[:kept_steps])
-                    frozen |= {digest: select_frozen_state(operator.state(None), digest) for digest in times}
+                    frozen |= {digest: select_frozen_state(operator.state(), digest) for digest in times}
                     frozen_times |= times
                 rebuilt._logs[place] = list(self._logs[place])
                 for branch in rebuilt._stages[place].branches:

@@ -139,7 +139,7 @@ def warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: Wo
         )
         encode_output(first.process(records), plan, writers)
         encode_output(first.flush(Flush(FlushReason.END_OF_RUN)), plan, writers)
-        snapshot = first.state(first.snapshot_buffer())
+        snapshot = first.state()
         for component in snapshot["components"].values():
             for part in component["arrays"].values():
                 if isinstance(part, np.ndarray | Blocks):

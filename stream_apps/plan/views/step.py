@@ -24,7 +24,6 @@ CLOCK_MS = "clock_ms"
 HAS_IDS_BY_KEY = "has_ids_by_key"
 # The names of these key columns.
 ID_KEY = "id_key"
-_GRAPH = "fluvial.stream_apps.views.runtime.graph:ViewGraph"
 # Spaces outside of quotes are only formatting.
 _SPACES = re.compile(r"""('[^']*'|"(?:[^"\\]|\\.)*")| """)
 
@@ -94,7 +93,6 @@ class TableStep(Step):
     operator = "fluvial.stream_apps.views.runtime.table_operator:TableOperator"
     starter = "fluvial.stream_apps.views.deployment.table_starter:TableStarter"
     guess_check = "fluvial.stream_apps.views.routing.guesses:refuse_misrouted"
-    graph = _GRAPH
     table: SqlTable
 
     @property
@@ -130,7 +128,6 @@ class ViewStep(Step):
     """Runs the nodes of a view that belong to one topic. ``place`` names its table, or is `SHUFFLE` for the shuffle topic."""
 
     operator = "fluvial.stream_apps.views.runtime.view_operator:ViewOperator"
-    graph = _GRAPH
     #: Whether it is the replaced version of the view, which runs until the new one has caught up.
     is_replaced = False
     can_be_isolated = True

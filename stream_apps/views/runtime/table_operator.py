@@ -8,7 +8,7 @@ storage. It also has the frozen states of views (their states after only the exp
 import json
 import logging
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 
@@ -17,8 +17,7 @@ from fluvial.base.formats.avro.change_fields import describe_doubt
 from fluvial.base.transport.deployment import APPLY_HINT
 from fluvial.errors import CheckpointError
 from fluvial.stream_apps.checkpoints.frozen_states import FROZEN, summarize_frozen
-from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.stream_apps.plan.digests import Fingerprint
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.plan.views.step import TableStep
 from fluvial.stream_apps.plan.views.table_schemas import describe_routing
 from fluvial.stream_apps.views.messages.marks import ErasureMark
@@ -48,15 +47,11 @@ ObserveUpdate = Callable[[TableUpdate, int], None]
 class TableOperator(Operator):
     """Stores one partition of a table. The `ViewGraph` runs it before the views. It publishes nothing."""
 
-    @classmethod
-    def from_step(cls, step: TableStep, context: OperatorContext) -> Self:
-        return cls(step, context)
-
     def __init__(self, step: TableStep, context: OperatorContext) -> None:
         settings = context.settings
         workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
         self.name = step.name
-        self.fingerprint = Fingerprint(step.digest)
+        self.digest = step.digest
         self.generation = context.generation
         self.table = open_table(step.table, workspace, context.partition)
         self._logged_doubts: set[str] = set()
@@ -102,7 +97,7 @@ class TableOperator(Operator):
     def skip(self, offsets: int) -> None:
         self.table.history = self.table.history.with_missing(offsets)
 
-    def state(self, buffer: SnapshotBuffer) -> State:
+    def state(self) -> State:
         """Return the state. Its files never change, so they are not copied."""
         state = self.table.state() | with_prefix(FROZEN, self.rescued_states)
         if self.table.declared.division.is_routed:

@@ -10,15 +10,14 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
 from fluvial.base.diagnostics import metrics
 from fluvial.errors import ViewMemoryError
 from fluvial.stream_apps.checkpoints.frozen_states import summarize_frozen
-from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.stream_apps.plan.digests import Fingerprint
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.plan.views.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.plan.views.graph import list_parts
 from fluvial.stream_apps.plan.views.nodes import SHUFFLE
@@ -86,18 +85,16 @@ class ViewOperator(Operator):
     runner_class = ViewRunner
     progress: ViewProgress
 
-    @classmethod
-    def from_step(cls, step: ViewStep, context: OperatorContext) -> Self:
-        return cls(step, _with_replaced_generations(context) if step.is_replaced else context)
-
     def __init__(self, step: ViewStep, context: OperatorContext) -> None:
+        if step.is_replaced:
+            context = _with_replaced_generations(context)
         predecessor = context.predecessor
         context = replace(context, predecessor=None)  # or the operators of all revisions would stay in memory
         view = self.view = step.view
         settings = context.settings
         self.name = step.name
-        self.fingerprint = Fingerprint(view.digest)
-        self.lag_metric = None if step.is_replaced else metrics.VIEW_LAG
+        self.digest = view.digest
+        self.reports_lag = not step.is_replaced
         self.workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
         self._step = step
         self._context = context
@@ -371,7 +368,7 @@ class ViewOperator(Operator):
         alert_bytes = sum(runner.alerts.state_bytes() for runner in self.runners if runner.alerts)
         return node_bytes + alert_bytes + sum(store.inline_bytes for store in self._list_copied_stores())
 
-    def state(self, buffer: SnapshotBuffer) -> State:
+    def state(self) -> State:
         """Return the state. Its segments never change, so they are not copied."""
         *scanned, own = self.runners
         self._meter.total.state_bytes = self._measure_stores()

@@ -23,6 +23,7 @@ from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.reading import OffsetGoneError
 from fluvial.errors import FluvialError, TransportError
 from fluvial.stream_apps.worker.batches.path import BatchPath
+from fluvial.stream_apps.worker.branch import Branch
 from fluvial.stream_apps.worker.context import WorkerContext
 from fluvial.stream_apps.worker.file_waits import use_waiter
 from fluvial.stream_apps.worker.hand_over import PartitionDroppedError
@@ -33,7 +34,7 @@ from fluvial.stream_apps.worker.isolation.suspending import restore_suspended, r
 from fluvial.stream_apps.worker.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.stream_apps.worker.spare_thread import offer_threads
-from fluvial.stream_apps.worker.stage import Branch, PartitionStage
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.tasks.file_retries import BatchFileWaiter
 
 log = logging.getLogger(__name__)

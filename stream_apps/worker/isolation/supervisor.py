@@ -17,6 +17,7 @@ from typing import Self
 from fluvial.base.transport.fetch import FetchedBatch
 from fluvial.base.transport.stall_clock import MeasuredPool
 from fluvial.stream_apps.worker.batches.path import BatchPath
+from fluvial.stream_apps.worker.branch import Branch
 from fluvial.stream_apps.worker.context import WorkerContext
 from fluvial.stream_apps.worker.isolation.catch_up import RecentBatches
 from fluvial.stream_apps.worker.isolation.lane import Lane, LaneKind
@@ -25,7 +26,7 @@ from fluvial.stream_apps.worker.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.worker.isolation.suspending import suspend
 from fluvial.stream_apps.worker.operators.protocol import StageOutput
 from fluvial.stream_apps.worker.partition_state import PartitionState, start_task
-from fluvial.stream_apps.worker.stage import Branch, PartitionStage
+from fluvial.stream_apps.worker.stage import PartitionStage
 
 log = logging.getLogger(__name__)
 

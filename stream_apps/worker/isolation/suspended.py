@@ -11,9 +11,9 @@ from typing import Any, Self
 
 from fluvial.base.diagnostics.metrics import MetricSpec
 from fluvial.errors import FluvialError, LostStateError, UnknownFormatError
-from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.worker.left_out import PAUSED, Components
-from fluvial.stream_apps.worker.operators.protocol import Flow, Operator, OperatorContext
+from fluvial.stream_apps.worker.operators.protocol import Flow, Operator
 from fluvial.stream_apps.worker.shared_state import attach_sources
 
 FIRST_RETRY_SECONDS = 2.0
@@ -52,8 +52,8 @@ class SuspendedOperator(Operator):
     def __init__(self, operator: Operator, components: Components) -> None:
         """``components`` has the state of the operator, and that of the table whose state it shares, if any."""
         self.name = operator.name
-        self.fingerprint = operator.fingerprint
-        self.lag_metric = operator.lag_metric
+        self.digest = operator.digest
+        self.reports_lag = operator.reports_lag
         self.dirty_since_ms = operator.dirty_since_ms
         self.erasures = operator.erasures
         self.progress = getattr(operator, "progress", None)
@@ -63,10 +63,6 @@ class SuspendedOperator(Operator):
         self._sends_for = operator.sends_for
         self._ledger = operator.ledger()
         self._gauges = operator.gauges()
-
-    @classmethod
-    def from_step(cls, step: Any, context: OperatorContext) -> Self:
-        raise TypeError("only an operator can be suspended")
 
     def process(self, flow: Flow) -> None:
         raise TypeError(f"{self.name} is suspended")
@@ -78,7 +74,7 @@ class SuspendedOperator(Operator):
             self._components = {self.name: attach_sources(self._components)[self.name]}
         return self._components[self.name]
 
-    def state(self, buffer: SnapshotBuffer) -> State:
+    def state(self) -> State:
         return dict(self._component["arrays"])
 
     def summarize(self) -> dict[str, Any]:

@@ -7,7 +7,7 @@ thread. Views at the same offset join, which means that they give up their own c
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.worker.branch import Branch
 from fluvial.stream_apps.worker.stage import PartitionStage
 
@@ -32,7 +32,7 @@ def restore_suspended(stage: PartitionStage, suspended: Sequence[Branch]) -> lis
     for snapshot in suspended:
         branch = replace(snapshot, operator=stage.new_branch(snapshot.step).operator, saved=snapshot)
         branch.operator.erasures = snapshot.operator.erasures
-        states[branch] = arrays_of(snapshot.operator.state(SnapshotBuffer(0)))
+        states[branch] = arrays_of(snapshot.operator.state())
     stage.codec.share_sources(states)
     for branch, arrays in states.items():
         branch.operator.restore(arrays)

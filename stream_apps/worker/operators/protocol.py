@@ -3,7 +3,7 @@
 A stage runs one partition in a worker. For each table and view (a step), it has a branch with an `Operator`. The operator
 gets each batch as a `Flow`, and adds what is to be published to a `StageOutput`. A stage calls its methods in this order::
 
-    from_step    once, when the worker is assigned the partition
+    __init__     once, with its step and an `OperatorContext`, when the worker is assigned the partition
     restore      at most once, if the checkpoint has a state with the operator's name
     process      for each batch, in the order of offsets            ┐
     flush        between batches                                    ├ any number of times
@@ -21,7 +21,7 @@ workers may briefly run the same partition.
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Self
+from typing import Any
 
 from numpy.typing import NDArray
 
@@ -32,8 +32,7 @@ from fluvial.base.transport.dead_letters import DeadLetter
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
-from fluvial.stream_apps.plan.digests import Fingerprint
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.operators.batch import StageBatch
 from fluvial.stream_apps.worker.operators.flush import Flush
@@ -160,13 +159,12 @@ class OperatorContext:
 
 
 class Operator(ABC):
-    """Executes one step of the plan in one partition. Only `from_step` and `process` are required.
+    """Executes one step of the plan in one partition. It begins with an empty state.
 
     Attributes:
         name: the name of the step.
-        fingerprint: a digest of all that gives the state its meaning, such as ``Fingerprint(digest_of(step))``. A worker
-            refuses a checkpoint with another one.
-        lag_metric: the gauge for the age of the oldest record that it has not read or published, if it has one.
+        digest: covers all that gives the state its meaning. A worker refuses a checkpoint with another one.
+        reports_lag: whether a gauge has the age of the oldest record that it has not read or published.
         dirty_since_ms: for that gauge, Kafka's timestamp of the oldest processed record that its output does not cover yet.
         has_temporary_files: whether a checkpoint would now upload much that it is about to discard.
         erasures: how often an erasure has changed its state in this process. No earlier checkpoint may stay after that.
@@ -174,17 +172,12 @@ class Operator(ABC):
     """
 
     name: str
-    fingerprint: Fingerprint
-    lag_metric: MetricSpec | None = None
+    digest: str
+    reports_lag = False
     dirty_since_ms: int | None = None
     has_temporary_files = False
     erasures: int = 0
     shares: str | None = None
-
-    @classmethod
-    @abstractmethod
-    def from_step(cls, step: Any, context: OperatorContext) -> Self:
-        """Return an operator with an empty state, its ``name`` and its ``fingerprint``. ``step`` names this class."""
 
     @abstractmethod
     def process(self, flow: Flow) -> None:
@@ -209,8 +202,8 @@ class Operator(ABC):
         """Add the marks that are due to ``output``. It runs in the event loop, so it must take hardly any time."""
         return
 
-    def state(self, buffer: SnapshotBuffer) -> State:
-        """Return a copy of the state as named arrays; large ones should be allocated from ``buffer``.
+    def state(self) -> State:
+        """Return a copy of the state as named arrays and segments.
 
         The partition waits meanwhile. The copy is stored in the background, once Kafka has acknowledged all earlier output.
         """
@@ -225,7 +218,7 @@ class Operator(ABC):
         raise NotImplementedError(f"{self.name} has no source")
 
     def check_libraries(self, stored_digest: str) -> None:
-        """Raise a `CheckpointError` if a stored fingerprint differs because another version of a library is installed."""
+        """Raise a `CheckpointError` if a stored digest differs because another version of a library is installed."""
         return
 
     def restore(self, arrays: Arrays) -> None:

@@ -34,6 +34,7 @@ from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, CheckpointStore,
 from fluvial.stream_apps.worker.context import WorkerContext
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.stream_apps.worker.seals import SEAL
+from fluvial.stream_apps.worker.stage import PartitionStage
 from fluvial.stream_apps.worker.usage import USAGE
 
 log = logging.getLogger(__name__)
@@ -205,14 +206,13 @@ class CheckpointWriter:
                 self.store.hurry_lists(place)
             if not has_changed and not is_uneven and not self.store.is_moving_files(place):
                 return
-            buffer, cost = await asyncio.to_thread(self._timed, state.stage.snapshot_buffer)
             async with state.lock:
                 if state.broken:
                     return
                 covers = state.stage.next_offset
                 erasures = sum(branch.operator.erasures for branch in state.stage.branches)
                 since = time.perf_counter()
-                snapshot, more = await asyncio.to_thread(self._timed, state.stage.state, buffer)
+                snapshot, cpu_seconds = await asyncio.to_thread(self._take_snapshot, state.stage)
                 snapshot["topic_id"] = state.topic_id
                 snapshot["partitions"] = self.context.partitions[state.stage.plan.topic]
                 snapshot[SEAL] = state.seal
@@ -237,7 +237,7 @@ class CheckpointWriter:
             state.postponed_since = None
             state.checkpointed_erasures = erasures
             self.context.metrics.checkpoint(state.stage, covers, written.bytes, stalled)
-            self._cost += cost + more + written.cpu_seconds
+            self._cost += cpu_seconds + written.cpu_seconds
             log.debug(
                 "%s: checkpoint at %d: %d of %d blocks, %d bytes, stalled %.0f ms",
                 place,
@@ -248,10 +248,10 @@ class CheckpointWriter:
                 1000 * stalled,
             )
 
-    def _timed[T](self, call: Callable[..., T], *args: Any) -> tuple[T, float]:
-        """Return the result of ``call`` and its CPU seconds."""
+    def _take_snapshot(self, stage: PartitionStage) -> tuple[dict[str, Any], float]:
+        """Return the state of a stage, and the CPU seconds that this has taken."""
         before = self.context.clients.cpu_clock()
-        return call(*args), self.context.clients.cpu_clock() - before
+        return stage.state(), self.context.clients.cpu_clock() - before
 
 
 def _postpone(state: PartitionState, now: float) -> bool:

@@ -101,7 +101,7 @@ def test_one_reader_pays_for_a_view_that_is_left_out(catalog, clock):
 def test_the_former_version_of_a_view_does_not_use_the_meter_of_the_new_plan(catalog):
     branch = ViewRun(catalog)._new_stage("sales", 0).branches[-1]
     former = ReplacedViewStep(branch.step.view, branch.step.place)
-    assert ViewOperator.from_step(former, branch.operator._context)._meter is not branch.operator._meter
+    assert ViewOperator(former, branch.operator._context)._meter is not branch.operator._meter
 
 
 def test_explain_shows_no_figures_of_another_plan(catalog, monkeypatch):
