@@ -21,7 +21,7 @@ from fluvial.stream_apps.declare.sql.functions import MissingFunction
 from fluvial.stream_apps.declare.topics import DEAD_LETTER_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.stream_apps.declare.translating import translate_declarations
 from fluvial.stream_apps.plan.drafts import GraphDraft
-from fluvial.stream_apps.plan.planner import GRAPH_PASSES
+from fluvial.stream_apps.plan.planner import run_passes
 from fluvial.stream_apps.plan.plans import TopicPlan, plan_topics
 from fluvial.stream_apps.plan.results import ResultTable
 from fluvial.stream_apps.plan.upgrade.released_plans import as_first_plan, list_shuffle_schemas
@@ -76,8 +76,7 @@ class Catalog:
         graph = GraphDraft(self.declarations, self.kafka)
         for name, own_notices in notices.items():
             graph.add_notices([name], own_notices)
-        for run_pass in GRAPH_PASSES:
-            run_pass(graph)
+        run_passes(graph)
         for topic in filter(is_task_topic, graph.schemas):
             raise PipelineError(
                 f"topic {topic}: names that end in .fluvial-tasks.NUMBER are reserved for the task topics of tables",
