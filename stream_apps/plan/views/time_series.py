@@ -41,20 +41,17 @@ class SeriesCall:
         return f"({_join(self.arguments[parameter])})" if parameter in self.arguments else default
 
 
-def expand_series(
-    text: str, own_names: Collection[str] = (), table_parameters: Collection[str] = (), start: Location = _STATEMENT
-) -> str:
+def expand_series(text: str, own_names: Collection[str] = (), table_parameters: Collection[str] = ()) -> str:
     """Return SQL in which each call is a subquery. All lines keep their numbers.
 
     Args:
         text: a statement, or the body of a macro with some ``table_parameters``.
         own_names: the user's macros and functions, which take precedence.
-        start: where the text begins.
 
     Raises:
         PipelineError: a call has the wrong arguments.
     """
-    tokens = tokenize(text, start)
+    tokens = tokenize(text, _STATEMENT)
     parts = []
     end = 0
     for first, last in _find_calls(tokens, SERIES_FUNCTIONS.keys() - set(own_names)):

@@ -76,11 +76,10 @@ class GroupPosition:
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """When to stop waiting: after a time in total, without progress, or without progress if the group has no members."""
+    """When to stop waiting: after a time in total, or after a time without progress."""
 
     total_seconds: float = math.inf
     stalled_seconds: float = math.inf
-    memberless_seconds: float = math.inf
 
 
 def add_revision(metadata: str, revision: int) -> str:
@@ -196,8 +195,6 @@ class GroupProgress:
                 or stalled_seconds >= patience.stalled_seconds
             ):
                 break
-            if stalled_seconds >= patience.memberless_seconds and not await self._has_members(group):
-                break
             if all(at.notes.bad_range for at in behind):
                 await asyncio.to_thread(pause_watch.require_no_pause, behind)
             report(ProgressUpdate("sink", f"{lag:,} records to go", total - least_lag, total))
@@ -205,9 +202,6 @@ class GroupProgress:
             positions = await asyncio.to_thread(self.read_sink_positions, group, topics)
             positions = [replace(at, end=ends.get((at.topic, at.partition), 0)) for at in positions]
         return behind
-
-    async def _has_members(self, group: str) -> bool:
-        return bool((await asyncio.to_thread(self._admin.describe_group, group)).members)
 
     def _read_commits(self, group: str, places: Sequence[PartitionId]) -> dict[PartitionId, tuple[int, str]]:
         if group not in self._committed:

@@ -27,7 +27,7 @@ from fluvial.base.transport.deliveries import DeliveryChunk
 from fluvial.base.transport.drivers import open_producer
 from fluvial.base.transport.outgoing import OutgoingRecords, ProducerRecord
 from fluvial.base.transport.producer import CLOSED, POLL_SECONDS, ProducerOptions, ProducerStoppedError, ProducerThread
-from fluvial.base.transport.publisher import LINGER_MS, TIMEOUT_SECONDS, Publisher
+from fluvial.base.transport.publisher import TIMEOUT_SECONDS, Publisher
 from fluvial.errors import PublishError
 from fluvial.settings import KafkaSettings
 
@@ -212,15 +212,9 @@ class TransactionalPublisher(Publisher):
     _producer: TransactionalProducerThread
 
     def __init__(
-        self,
-        kafka: KafkaSettings,
-        transactional_id: str,
-        *,
-        max_in_flight: int = 200_000,
-        timeout_seconds: float = TIMEOUT_SECONDS,
-        linger_ms: int = LINGER_MS,
+        self, kafka: KafkaSettings, transactional_id: str, *, timeout_seconds: float = TIMEOUT_SECONDS
     ) -> None:
-        super().__init__(kafka, max_in_flight=max_in_flight, timeout_seconds=timeout_seconds, linger_ms=linger_ms)
+        super().__init__(kafka, timeout_seconds=timeout_seconds)
         self._transactional_id = transactional_id
 
     def _new_producer(self) -> TransactionalProducerThread:

@@ -6,7 +6,7 @@ their route, never by their path or by the key that they read.
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
@@ -30,7 +30,6 @@ from fluvial.serving.api.statements import StatementRunner
 from fluvial.serving.api.stored_views import StoredViews
 
 ReadinessCheck = Callable[[], Awaitable[str | None]]
-Headers = Mapping[str, str]
 
 log = logging.getLogger(__name__)
 

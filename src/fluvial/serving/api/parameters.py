@@ -103,7 +103,6 @@ _TABLE = Field(
 Key = Annotated[str, Field(max_length=MAX_KEY_LENGTH)]
 EXAMPLE = "2026-03-01T12:00:00Z"
 _END_EXAMPLE = "2026-03-01T13:00:00Z"
-_FROM = Field(alias="from", max_length=64, description="start of the time range (RFC 3339)", examples=[EXAMPLE])
 _TO = Field(max_length=64, description="end of the time range, exclusive (RFC 3339)", examples=[_END_EXAMPLE])
 ZONE = Field(
     None,

@@ -1,31 +1,24 @@
 """Waiting for the sink ends with the records that were there at first, or when the patience ends."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from fluvial.base.transport import groups
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.group_members import GroupDescription
 from fluvial.base.transport.groups import GroupPosition, GroupProgress, Patience
 from fluvial.settings import Clients, KafkaSettings
 
-RUNNING = {"member": "host"}
-
 
 @pytest.mark.parametrize(
-    ("committed", "members", "patience", "lags"),
+    ("committed", "patience", "lags"),
     [
-        ([-1, 4, 4, 4, 10], {}, Patience(), []),
-        ([0, 1, 2, 10], RUNNING, Patience(total_seconds=2), [8]),
-        ([0, 1, 1, 2, 2, 10], RUNNING, Patience(stalled_seconds=2), []),
-        ([0, 1, 1, 1, 10], RUNNING, Patience(stalled_seconds=2), [9]),
-        ([0, 10], RUNNING, Patience(stalled_seconds=0), [10]),
-        ([0, 0, 10], RUNNING, Patience(memberless_seconds=1), []),
-        ([0, 0, 10], {}, Patience(memberless_seconds=1), [10]),
+        ([-1, 4, 4, 4, 10], Patience(), []),
+        ([0, 1, 2, 10], Patience(total_seconds=2), [8]),
+        ([0, 1, 1, 2, 2, 10], Patience(stalled_seconds=2), []),
+        ([0, 1, 1, 1, 10], Patience(stalled_seconds=2), [9]),
+        ([0, 10], Patience(stalled_seconds=0), [10]),
     ],
 )
-async def test_waiting_ends(monkeypatch, committed, members, patience, lags):
+async def test_waiting_ends(monkeypatch, committed, patience, lags):
     """The topic has ten records at first. Each poll takes a second, and finds five more."""
     polls = []
 
@@ -33,8 +26,7 @@ async def test_waiting_ends(monkeypatch, committed, members, patience, lags):
         polls.append(GroupPosition("rows", 0, committed[len(polls)], 0, 10 + 5 * len(polls)))
         return polls[-1:]
 
-    admin = SimpleNamespace(describe_group=lambda _: GroupDescription("stable", members))
-    monkeypatch.setattr(KafkaAdmin, "connect", lambda *_: admin)
+    monkeypatch.setattr(KafkaAdmin, "connect", lambda *_: None)
     monkeypatch.setattr(GroupProgress, "positions", read_positions)
     kafka = KafkaSettings().with_clients(Clients(clock=lambda: len(polls)))
     monkeypatch.setattr(groups, "POLL_SECONDS", 0)

@@ -97,11 +97,6 @@ class Decoder:
         self._snapshot = _Snapshot(np.zeros(0, np.int64), np.zeros(0, np.uint8), {}, 0, False, {}, {})
 
     @property
-    def layout(self) -> ColumnLayout:
-        """The column of each field of the reader schema."""
-        return self._layout
-
-    @property
     def reader_schema(self) -> Any:
         """The schema with which it was created."""
         return self._reader_schema
