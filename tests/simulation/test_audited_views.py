@@ -1,15 +1,14 @@
-"""An audit of several views reads each record once, and stays right while the log changes between two views."""
+"""An audit of several views reads each record once, waits for all views at once, and stays right while the log changes."""
 
 import random
 from collections import Counter
 
 import pytest
 
-from fluvial.base.diagnostics.progress import no_report
 from fluvial.operations.audit.auditor import Auditor
 from fluvial.operations.audit.options import RowAuditOptions
-from fluvial.operations.audit.views.auditor import ViewAuditor
 from fluvial.operations.audit.views.reference import OFFSET, ViewReference
+from fluvial.operations.running.publishing import PublishingProgress
 from support.lifecycle import application
 from support.lifecycle.comparison import require_equal_views
 from support.lifecycle.model import Model
@@ -22,29 +21,30 @@ pytestmark = pytest.mark.extended
 
 
 class AuditRun(SequenceRun):
-    """Changes the deployment before the audit of each view."""
+    """Changes the deployment before the audit reads each Cassandra table."""
 
-    def __init__(self, change, monkeypatch):
+    def __init__(self, change):
         super().__init__(parse_sequence("identity"), 0)
         self.change = change
-        self.monkeypatch = monkeypatch
 
     def take_steps(self, site):
         self.site = site
+        site.group(site.settings.worker.group).descriptions = {}  # the audit follows the positions in the commits
         model = Model(declare_first(self.sequence))
         self.producer = Producer(site, model, random.Random(self.seed))
         for _ in range(2):
             self.producer.send_round()
         require_equal_views(site, model)
         site.wait_until_stored()
-        audit_view = ViewAuditor.audit
+        self.views = Auditor(site.settings, site.catalog, [], self.report).audit(RowAuditOptions()).views
 
-        def change_and_audit(auditor):
+    def report(self, update):
+        if update.message == "reading its Cassandra table":
             self.change(self)
-            return audit_view(auditor)
+            self.site.wait_until_stored()
 
-        self.monkeypatch.setattr(ViewAuditor, "audit", change_and_audit)
-        self.views = Auditor(site.settings, site.catalog, [], no_report).audit(RowAuditOptions()).views
+    def nothing(self):
+        pass
 
     def send_round(self):
         self.producer.send_round()
@@ -54,7 +54,9 @@ class AuditRun(SequenceRun):
         self.site.run_fluvial(["erase", "--key", f"customer={ERASED_CUSTOMER}", "--yes"], None, lambda: None)
 
 
-@pytest.mark.parametrize("change", [AuditRun.send_round, pytest.param(AuditRun.erase, marks=pytest.mark.trial)])
+@pytest.mark.parametrize(
+    "change", [AuditRun.nothing, AuditRun.send_round, pytest.param(AuditRun.erase, marks=pytest.mark.trial)]
+)
 def test_views_share_the_records_of_their_tables(change, monkeypatch):
     monkeypatch.setattr(application, "RETENTION_DAYS", 10_000)
     reads = Counter()
@@ -66,12 +68,22 @@ def test_views_share_the_records_of_their_tables(change, monkeypatch):
         add_records(reference, table_name, records, partition)
 
     monkeypatch.setattr(ViewReference, "add_records", count_and_add)
-    run = AuditRun(change, monkeypatch)
+    waits = []
+    wait = PublishingProgress.wait
+    monkeypatch.setattr(PublishingProgress, "wait", lambda *arguments: waits.append(wait(*arguments)) or waits[-1])
+    run = AuditRun(change)
 
     failure, log = simulate(run)
 
     print(*log, sep="\n")
     assert failure is None, failure
     assert len(run.views) == 4
-    assert [view for view in run.views if view.problems or view.doubts or view.notes or not view.equal] == []
-    assert (set(reads.values()) == {1}) == (change is AuditRun.send_round)
+    assert [view for view in run.views if view.problems or view.doubts or view.notes] == []
+    assert all(view.equal or view.not_compared for view in run.views)
+    assert any(view.not_compared for view in run.views) == (change is not AuditRun.nothing)
+    if change is AuditRun.nothing:
+        assert all(view.equal for view in run.views)
+    if change is not AuditRun.erase:
+        assert set(reads.values()) == {1}
+        # Events that arrive during the audit cost one further wait.
+        assert waits == [{}] * (1 if change is AuditRun.nothing else 2)

@@ -51,11 +51,6 @@ def count_unrouted(
     return sum(max(end - offsets.get(partition, 0), 0) for partition, end in ends.items())
 
 
-def has_routed(progress: GroupProgress, settings: Settings, table: SqlTable, ends: Mapping[int, int]) -> bool:
-    """Return whether all records before some ends of a table's topic, by partition, are in its task topic."""
-    return not count_unrouted(progress, settings, table, ends)
-
-
 def read_stored_offsets(settings: Settings, table: SqlTable, generation: int) -> list[int]:
     """Return the origin offsets that the newest checkpoints of all tasks have passed, or an empty list if a task has none."""
     return find_stored_offsets(read_newest_manifests(settings), table, generation)

@@ -132,6 +132,15 @@ def read_skipped_by_views(
     }
 
 
+def read_marked_fields(kafka: KafkaSettings, topic: str, view: str, generation: int) -> set[str]:
+    """Return the id fields of the erasures in a topic that this generation of a view applies at a mark. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    return {entry["views"]["field"] for entry in _read_entries(kafka, [topic]) if _is_marked(entry, view, generation)}
+
+
 def _is_marked(entry: Mapping[str, Any], view: str, generation: int) -> bool:
     return "views" in entry and generation <= entry["views"]["generations"].get(view, -1)
 

@@ -5,8 +5,7 @@ query. A copy must have the events that its external topic converts to. Users ca
 that has partition 0 then compares all rows and copies.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import closing
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fluvial.base.diagnostics.progress import ReportProgress
@@ -20,9 +19,8 @@ from fluvial.operations.audit.accounts import AuditedLine
 from fluvial.operations.audit.copies import AuditedCopy, audit_copies
 from fluvial.operations.audit.ledger import LedgerAuditor
 from fluvial.operations.audit.options import RowAuditOptions
-from fluvial.operations.audit.views.auditor import ViewAuditor
+from fluvial.operations.audit.views.auditor import audit_views
 from fluvial.operations.audit.views.results import AuditedView
-from fluvial.operations.audit.views.workspace import AuditWorkspace
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
@@ -83,24 +81,23 @@ class Auditor:
             FluvialError: a server does not answer, or there is no checkpoint yet.
         """
         lines = LedgerAuditor(self._settings, self._plans, self._views, self._partitions, self._report).audit()
-        with closing(AuditWorkspace(self._settings)) as workspace:
-            views = tuple(self._audit_views(rows, workspace))
-        audited_names = {view.view for view in views}
-        uncompared = tuple(view.name for view in self._views if view.name not in audited_names)
-        return Audit(tuple(lines), self._audit_copies(), views, uncompared)
+        views = self._audit_views(rows)
+        audited = tuple(views[view.name] for view in self._views if view.name in views)
+        uncompared = tuple(view.name for view in self._views if view.name not in views)
+        return Audit(tuple(lines), self._audit_copies(), audited, uncompared)
 
-    def _audit_views(self, rows: RowAuditOptions | None, workspace: AuditWorkspace) -> Iterator[AuditedView]:
-        incomplete_views = {one.view: one for one in find_incomplete_views(self._settings, self._views)}
-        lost_tables = self._find_lost_tables() if rows and 0 in self._partitions else {}
-        for view in self._views:
-            if loss := lost_tables.get(view.name):
-                yield AuditedView(view.name, doubts=(loss,), notes=(APPLY_HINT,), is_incomplete=True)
-            elif incomplete := incomplete_views.get(view.name):
-                doubts = tuple(f"it lacks {lack}" for lack in incomplete.lacks)
-                yield AuditedView(view.name, doubts=doubts, notes=(incomplete.hint,), is_incomplete=True)
-            # A row can depend on all partitions, so one of several divided audits compares all rows.
-            elif rows and 0 in self._partitions:
-                yield ViewAuditor(self._settings, self._catalog, view, rows, workspace, self._report).audit()
+    def _audit_views(self, rows: RowAuditOptions | None) -> dict[str, AuditedView]:
+        audited = {}
+        for one in find_incomplete_views(self._settings, self._views):
+            doubts = tuple(f"it lacks {lack}" for lack in one.lacks)
+            audited[one.view] = AuditedView(one.view, doubts=doubts, notes=(one.hint,), is_incomplete=True)
+        # A row can depend on all partitions, so one of several divided audits compares all rows.
+        if rows is None or 0 not in self._partitions:
+            return audited
+        for name, loss in self._find_lost_tables().items():
+            audited[name] = AuditedView(name, doubts=(loss,), notes=(APPLY_HINT,), is_incomplete=True)
+        views = [view for view in self._views if view.name not in audited]
+        return audited | audit_views(self._settings, self._catalog, views, rows, self._report)
 
     def _find_lost_tables(self) -> dict[str, str]:
         """Return what has happened to the tables with frozen rows, by view. No comparison would miss these rows."""

@@ -7,20 +7,19 @@ Copiers may run meanwhile. The position is read first, then the copy's ends, the
 the events of all records before the position, and can only have the events of records that are read.
 """
 
-import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
 import numpy as np
 
-from fluvial.base.diagnostics.progress import ProgressMeter, ReportProgress
+from fluvial.base.diagnostics.progress import ReportProgress
 from fluvial.base.formats.avro.decode_kernel import FRAME
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.avro.schema import UnknownSchemaError
-from fluvial.base.formats.columnar.records import I64, RecordColumns, before_offset
+from fluvial.base.formats.columnar.records import I64, RecordColumns
 from fluvial.base.formats.record_batches import header_values
 from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.erased import read_erased, select_records
@@ -36,6 +35,7 @@ from fluvial.operations.audit.copy_comparison import (
     Deletions,
     open_comparison,
 )
+from fluvial.operations.running.scanning import Ranges, scan_log
 from fluvial.producers.convert.privacy import PrivacyRules, dry_run_keys, topic_privacy_rules
 from fluvial.producers.external.conversion import Converter, record_format
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
@@ -48,9 +48,6 @@ from fluvial.stream_apps.declare.topics import SOURCE_SUFFIX, Topic
 from fluvial.stream_apps.log.sources import TopicSource
 from fluvial.stream_apps.plan.copy_names import letter_topic
 from fluvial.stream_apps.plan.graph import Catalog
-
-# The first offset and the end of each partition.
-Ranges = Mapping[int, tuple[int, int]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,12 +246,12 @@ class _CopyAuditor:
         erased = read_erased(self._kafka, [name, letter_topic(name)])
         newest = self._declarations[0]
         copy = _CopyScan(comparison, Decoder(dict(newest.schema), self._registry), newest.event_time, erased)
-        asyncio.run(self._scan(name, copy_ranges, copy.add))
+        scan_log(TopicSource(self._kafka, name), copy_ranges, copy.add, self._report)
 
         letters = self._read_letters()
         source = _SourceScan(comparison, list(self._build_converters(copy.schema_ids)), position, letters)
         source_ranges = self._read_source_ranges()
-        asyncio.run(self._scan(position.source, source_ranges, source.add))
+        scan_log(TopicSource(self._kafka, position.source), source_ranges, source.add, self._report)
 
         copy_until_ms = self._find_copy_deletions(copy_ranges, copy)
         outcome = comparison.compare(Deletions(copy_until_ms, self._find_source_deletions(source_ranges, source)))
@@ -294,19 +291,6 @@ class _CopyAuditor:
         ):
             timestamps[letter.record.partition][letter.record.offset] = letter.record.timestamp
         return timestamps
-
-    async def _scan(self, topic: str, ranges: Ranges, add: Callable[[RecordColumns], None]) -> None:
-        total = sum(max(end - first, 0) for first, end in ranges.values())
-        if not total:
-            return
-        meter = ProgressMeter(self._report, topic, "records", total)
-        async with TopicSource(self._kafka, topic) as source:
-            async for batch in source.read(ranges):
-                records = before_offset(batch.columns(), ranges[batch.partition][1])
-                if len(records):
-                    await asyncio.to_thread(add, records)
-                    meter.add(len(records))
-        meter.finish()
 
     # --- what Kafka has deleted
 

@@ -4,25 +4,25 @@ Each checkpoint has a ledger line for each view: how many records it has read up
 became of them. `LedgerAuditor` reads Kafka for `fluvial audit`, and `accounts` decides whether the numbers agree.
 """
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 
-from fluvial.base.diagnostics.progress import ProgressMeter, ReportProgress
-from fluvial.base.formats.columnar.records import EVERY_PARTITION, RecordColumns, before_offset
+from fluvial.base.diagnostics.progress import ReportProgress
+from fluvial.base.formats.columnar.records import EVERY_PARTITION, RecordColumns
 from fluvial.base.formats.division import SLOT_BITS
 from fluvial.base.formats.packs import Pack, open_packs
 from fluvial.base.transport.dead_letters import RECEIVE_STAGE, list_named_readers
 from fluvial.base.transport.deployment import read_deployment
-from fluvial.base.transport.erased import NOTHING_ERASED, read_erased, select_records, without_erased
+from fluvial.base.transport.erased import NOTHING_ERASED, read_erased, without_erased
 from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.dead_letters.letters import SUFFIX, DeadLetterLog
 from fluvial.deployment.ledger.balance import LedgerLine, list_ledger_lines
 from fluvial.errors import AuditError
 from fluvial.operations.audit.accounts import AuditedLine, DeadLetterCount, LogAccount, check_account
+from fluvial.operations.running.scanning import scan_log
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.reading import follow_checkpoints
@@ -146,7 +146,7 @@ class LedgerAuditor:
             generation = _read_router_generation(manifests[topic, line.partition]) if plan.is_routed else None
             counter = counters.setdefault(line.partition, RecordCounter({}, generation, rejections))
             counter.counts |= {self._find_seed_offset(line): 0, line.covered: 0}
-        asyncio.run(self._count_records(topic, log, counters))
+        self._count_records(topic, log, counters)
         lines = {(line.name, line.partition): line for line in ledger}
         audited = []
         for name in (name for source, name in self._readers if source == topic):
@@ -181,25 +181,20 @@ class LedgerAuditor:
                 return table.first_offsets[line.partition]
         return 0
 
-    async def _count_records(self, topic: str, log: Log, counters: Mapping[int, RecordCounter]) -> None:
+    def _count_records(self, topic: str, log: Log, counters: Mapping[int, RecordCounter]) -> None:
         kafka = self._settings.kafka
         ranges = {
             number: (log.first_offsets[number], min(max(counter.counts), log.end_offsets[number]))
             for number, counter in counters.items()
         }
-        if not (total := sum(max(end - first, 0) for first, end in ranges.values())):
-            return
         # Workers ignore the records that were erased before their generation.
         generation = 0 if self._plans[topic].is_routed else self._settings.worker.generation
         ignored = read_erased(kafka, [topic], below_generation=generation) if generation else NOTHING_ERASED
-        meter = ProgressMeter(self._report, topic, "offsets", total)
-        async with TopicSource(kafka, topic) as source:
-            async for batch in source.read(ranges):
-                first, end = ranges[batch.partition]
-                records = without_erased(before_offset(batch.columns(), end), ignored)
-                counters[batch.partition].add(select_records(records, np.flatnonzero(records.offset >= first)))
-                meter.add(len(records))
-        meter.finish()
+
+        def add(records: RecordColumns) -> None:
+            counters[records.partition].add(without_erased(records, ignored))
+
+        scan_log(TopicSource(kafka, topic), ranges, add, self._report)
 
     def _read_rejections(self, plan: TopicPlan, queue: Log) -> tuple[Rejections, bool]:
         """Return the records of a topic that workers have rejected, and whether Kafka lacks some of their dead letters.

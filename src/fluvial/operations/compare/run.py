@@ -37,7 +37,7 @@ from fluvial.operations.compare.differences import RowComparison
 from fluvial.operations.compare.queried_rows import QueriedRows, read_tables
 from fluvial.operations.compare.rehearsed_rows import RehearsedRows
 from fluvial.operations.compare.results import EditPreview, FrozenRowCounts, ViewPreview
-from fluvial.operations.compare.waiting import DeployedProgress
+from fluvial.operations.running.publishing import PublishingProgress
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -50,6 +50,7 @@ from fluvial.stream_apps.views.saved.merging import open_merge
 
 log = logging.getLogger(__name__)
 
+WAIT_SECONDS = 30.0
 _WORKERS_BEHIND = (
     "The workers have not processed all events yet, so the counts include the rows that these will change anyway."
 )
@@ -212,7 +213,11 @@ class _EditComparison:
         """Wait for the workers, and note the rows that they have published since `_catch_up`, and the active alerts."""
         if not (deployed := [edit.view for edit in self._edits.values()]):
             return
-        self.have_workers_caught_up = DeployedProgress(self._settings, self._catalog, deployed).wait()
+        topics = {table.task_topic for table in self._catalog.tables.values()}
+        topics |= {self._catalog.shuffle_topic, *(view.own_shuffle_topic for view in deployed)}
+        self.have_workers_caught_up = not PublishingProgress(self._settings, deployed, topics).wait(
+            WAIT_SECONDS, self._report
+        )
         if self._stored.has_table(ALERTS_TABLE):
             self._active_alerts = {
                 view.name: read_active_alerts(self._stored, view.declared.rule_name) for view in deployed

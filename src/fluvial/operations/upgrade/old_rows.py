@@ -6,7 +6,6 @@ start of a row's window.
 
 # ruff: noqa: S608 -- all names are quoted
 
-import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import batched
@@ -18,7 +17,7 @@ import pyarrow as pa
 from fluvial.base.cassandra import cassandra_errors
 from fluvial.base.formats.avro.decoder import Decoder
 from fluvial.base.formats.columnar.arrow_columns import column_to_arrow
-from fluvial.base.formats.columnar.records import before_offset, take_columns
+from fluvial.base.formats.columnar.records import RecordColumns, take_columns
 from fluvial.base.formats.quoting import quote_name
 from fluvial.base.query import QueryTable
 from fluvial.base.query.cells import decoded
@@ -27,6 +26,7 @@ from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.base.transport.erased import read_erased, without_erased
 from fluvial.base.transport.registry import Registry
 from fluvial.deployment.changes import ChangeError
+from fluvial.operations.running.scanning import scan_log
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.sql.definitions import SqlTable
 from fluvial.stream_apps.log.bounds import Log
@@ -136,13 +136,10 @@ def load_versions(database: Any, settings: Settings, registry: Registry, topic: 
 def _read_versions(settings: Settings, decoder: Decoder, topic: str, log: Log) -> Iterator[pa.Table]:
     """Yield the versions in the topic of a lookup. Like the workers of pipelines, it leaves out all other records."""
     [first], [end] = log.first_offsets, log.end_offsets
-
-    async def fetch() -> list[Any]:
-        async with TopicSource(settings.kafka, topic) as source:
-            return [before_offset(batch.columns(), end) async for batch in source.read({0: (first, end)})]
-
+    batches: list[RecordColumns] = []
+    scan_log(TopicSource(settings.kafka, topic), {0: (first, end)}, batches.append)
     erased = read_erased(settings.kafka, [topic])
-    for fetched in asyncio.run(fetch()):
+    for fetched in batches:
         records = without_erased(fetched, erased)
         events = decoder.decode(records)
         rows = np.flatnonzero(events.ok)

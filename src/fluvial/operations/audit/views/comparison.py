@@ -30,7 +30,7 @@ class ViewComparison:
 
     Methods raise DuckDB's errors, as for an expression that fails.
 
-    The ``reference`` of an earlier comparison in that database still has the records of its tables.
+    Several comparisons can share a database and its ``reference``, which must define the view whenever rows are computed.
     """
 
     def __init__(
@@ -41,8 +41,9 @@ class ViewComparison:
         now_ms: Callable[[], int],
         reference: ViewReference | None = None,
     ) -> None:
-        self.reference = reference or ViewReference(database, ())
-        self.reference.define(view.tables.values(), (*view.upstream, view.declared))
+        self.reference = reference or ViewReference(database, view.tables.values(), (*view.upstream, view.declared))
+        self._expected = quote_name(f"__expected_{view.name}")
+        self._sample = quote_name(f"__sample_{view.name}")
         self._database = database
         self._view = view
         self._selection = selection
@@ -67,7 +68,7 @@ class ViewComparison:
     def compute_expected(self) -> None:
         """Run the view over the records that the reference has now."""
         self.reference.check_limits(self._view.name)
-        self._run(f"CREATE OR REPLACE TEMP TABLE __expected AS {self._select(self._view.name)}")
+        self._run(f"CREATE OR REPLACE TEMP TABLE {self._expected} AS {self._select(self._view.name)}")
 
     def add_actual(self, rows: pa.Table) -> None:
         """Add rows of the table."""
@@ -82,24 +83,28 @@ class ViewComparison:
     def compare(self) -> tuple[int, list[ViewDifference]]:
         """Return the number of equal rows among the selected ones, and the differences."""
         if self._selection.sample is not None:
-            keys = "FROM __expected SELECT key UNION FROM __actual SELECT key"
+            keys = f"FROM {self._expected} SELECT key UNION FROM __actual SELECT key"  # noqa: S608 -- quoted
             order = f"md5(key || {self._selection.seed})"
             self._run(
-                f"CREATE OR REPLACE TEMP TABLE __sample AS FROM ({keys}) ORDER BY {order} LIMIT {self._selection.sample}"
+                f"CREATE OR REPLACE TEMP TABLE {self._sample} AS FROM ({keys}) ORDER BY {order} LIMIT {self._selection.sample}"
             )
-            self._run("DELETE FROM __expected WHERE key NOT IN (FROM __sample)")
-            self._run("DELETE FROM __actual WHERE key NOT IN (FROM __sample)")
+            self._delete(self._expected, f"key NOT IN (FROM {self._sample})")
+            self._delete("__actual", f"key NOT IN (FROM {self._sample})")
         self._leave_out_expired()
         difference = self._compare_with("__actual")
-        ((expected,),) = self._run("SELECT count(*) FROM __expected")
+        ((expected,),) = self._run(f"FROM {self._expected} SELECT count(*)")
         return expected - len(difference.missing), list(self._pair_rows(difference))
+
+    def drop_tables(self) -> None:
+        """Free the space of the expected rows."""
+        self._run(f"DROP TABLE {self._expected}; DROP TABLE IF EXISTS {self._sample}")
 
     def find_changed_groups(self) -> set[str]:
         """Run the view again, and return the groups whose rows are no longer the expected ones."""
         self.reference.check_limits(self._view.name)
         self._run(f"CREATE OR REPLACE TEMP TABLE __again AS {self._select(self._view.name)}")
         if self._selection.sample is not None:
-            self._run("DELETE FROM __again WHERE key NOT IN (FROM __sample)")
+            self._delete("__again", f"key NOT IN (FROM {self._sample})")
         self._delete("__again", self._has_expired(self._compared_ms))
         difference = self._compare_with("__again")
         return {row[0] for row in (*difference.missing, *difference.unexpected)}
@@ -118,7 +123,7 @@ class ViewComparison:
         self._compared_ms = self._now_ms() + EXPIRY_TOLERANCE_MS
         may_be_gone = self._has_expired(self._compared_ms)
         must_be_gone = self._has_expired(self._started_ms - EXPIRY_TOLERANCE_MS)
-        self._delete("__expected", may_be_gone)
+        self._delete(self._expected, may_be_gone)
         self._delete("__actual", f"{may_be_gone} AND NOT {must_be_gone}")
 
     def _delete(self, relation: str, condition: str) -> None:
@@ -155,13 +160,13 @@ class ViewComparison:
 
     def _compare_with(self, relation: str) -> RowDifference:
         """Compare the expected rows with others. Only rows that are not exactly equal reach Python."""
-        missing = self._list_surplus("__expected", relation)
+        missing = self._list_surplus(self._expected, relation)
         ((has_same_count,),) = self._run(
-            f"SELECT (FROM __expected SELECT count(*)) = (FROM {relation} SELECT count(*))"
+            f"SELECT (FROM {self._expected} SELECT count(*)) = (FROM {relation} SELECT count(*))"
         )
         if has_same_count and not missing:
             return RowDifference([], [])
-        return compare_rows(missing, self._list_surplus(relation, "__expected"))
+        return compare_rows(missing, self._list_surplus(relation, self._expected))
 
     def _list_surplus(self, relation: str, other: str) -> list[Row]:
         rows = self._database.sql(f"FROM {relation} EXCEPT ALL FROM {other}").to_arrow_table()

@@ -75,11 +75,11 @@ class ViewReference:
     def define(self, tables: Iterable[SqlTable], views: Iterable[View]) -> None:
         """Define further tables, and replace the views.
 
-        A table keeps its records, and again has the rows that follow from these.
+        A table that is defined already keeps its rows, and is no longer sorted.
         """
         for table in tables:
             self._logged_tables[table.name] = table
-            self._selects[table.name] = self._select_logged_rows(table)
+            self._selects.setdefault(table.name, self._select_logged_rows(table))
             columns = ", ".join(
                 f"{quote_name(column.name)} {column.type}" for column in (*table.columns, *hidden_columns(table))
             )

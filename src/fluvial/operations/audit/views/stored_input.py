@@ -13,28 +13,24 @@ from fluvial.operations.audit.views.reference import ViewReference
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files
 from fluvial.stream_apps.plan.graph import Catalog
-from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.deployment.table_reader import StoredTableReader, TablePartition
-from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
+from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT, TableLacks
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 
 class StoredInput:
     """Reads the stored rows of a table instead of its records. Blocking.
 
-    Its methods raise a `CheckpointError` if the table lacks something that the view reads, and another `FluvialError` if a
-    server or a file cannot be read.
+    Its methods raise a `FluvialError` if a server or a file cannot be read.
     """
 
-    def __init__(
-        self, settings: Settings, catalog: Catalog, view: PlannedView, name: str, report: ReportProgress
-    ) -> None:
+    def __init__(self, settings: Settings, catalog: Catalog, name: str, report: ReportProgress) -> None:
         self._settings = settings
         self._catalog = catalog
         self._table = catalog.tables[name]
-        self._fields = view.fields_of(name)
         self._report = report
         self._total_offsets = 0
+        self._lacks: TableLacks
         #: The rows that it has read lack the events before this time, unless it is 0.
         self.horizon_ms = 0
 
@@ -42,17 +38,21 @@ class StoredInput:
         """Add the rows that the table has after all acknowledged records."""
         self.read_news(reference)
 
+    def require_fields(self, fields: Sequence[str]) -> None:
+        """Raise a `CheckpointError` if the rows that were read lack records, or values of some fields."""
+        if descriptions := self._lacks.describe(fields):
+            raise CheckpointError(
+                f"table {self._table.name} lacks {'; and '.join(descriptions)}",
+                hint=f"set worker.archive to an archive that has all its records. {REPAIR_HINT}",
+            )
+
     def read_news(self, reference: ViewReference) -> int:
         """Replace the rows if the log has grown, and return by how many offsets."""
         table = self._table
         with lease_files(self._settings), StoredTableReader(self._settings, self._catalog, table.name) as reader:
             partitions = reader.read().values()
             tables = [partition.table for partition in partitions]
-            if descriptions := reader.find_lacks(tables).describe(self._fields):
-                raise CheckpointError(
-                    f"table {table.name} lacks {'; and '.join(descriptions)}",
-                    hint=f"set worker.archive to an archive that has all its records. {REPAIR_HINT}",
-                )
+            self._lacks = reader.find_lacks(tables)
             self.horizon_ms = max(one.history.horizon_ms for one in tables)
             new_offsets = sum(map(_count_read_offsets, partitions)) - self._total_offsets
             if new_offsets:
