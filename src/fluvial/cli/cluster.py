@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -17,11 +17,11 @@ from fluvial.cli.settings import check_local_cluster, settings_for
 from fluvial.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
-    from fluvial.deployment.monitoring.observations import DeploymentStatus
+    from fluvial.deployment.monitoring.observations import DeploymentStatus, Problem
     from fluvial.operations.cluster import LocalCluster
-    from fluvial.operations.doctor.advice import Advice
 
 COLOURS = {"ok": "green", "note": "blue", "warning": "yellow", "error": "red"}
+FINDING_FIELDS = ("level", "area", "what", "why", "do")
 
 
 def register(app: typer.Typer) -> None:
@@ -235,8 +235,8 @@ def doctor(
 
     Example: fluvial doctor
     """
+    from fluvial.deployment.monitoring.observations import Problem
     from fluvial.operations.doctor import examine
-    from fluvial.operations.doctor.advice import Advice
     from fluvial.settings import cluster_dir
     from fluvial.stream_apps.plan.applied_loading import load_applied_catalog
 
@@ -244,9 +244,9 @@ def doctor(
         settings = settings_for({})
         check_local_cluster(settings)
     except ClusterError as e:
-        findings = [Advice("error", "servers", e.message, "commands would read and write another cluster", e.hint)]
+        findings = [Problem(e.message, e.hint, "commands would read and write another cluster", "servers", "error")]
     except SettingsError as e:
-        findings = [Advice("error", "settings", e.message, "no command works with invalid settings", e.hint)]
+        findings = [Problem(e.message, e.hint, "no command works with invalid settings", "settings", "error")]
     else:
         findings = examine(settings, load_applied_catalog(settings), cluster_dir())
     _print(findings, output)
@@ -254,9 +254,9 @@ def doctor(
         raise typer.Exit(1)
 
 
-def _print(findings: "list[Advice]", output: str) -> None:
+def _print(findings: "list[Problem]", output: str) -> None:
     if output == "json":
-        typer.echo(json.dumps([asdict(a) for a in findings], indent=2))
+        typer.echo(json.dumps([{name: getattr(a, name) for name in FINDING_FIELDS} for a in findings], indent=2))
         return
     for a in findings:
         typer.secho(f"{a.level:<8}", fg=COLOURS[a.level], nl=False)

@@ -14,8 +14,9 @@ from typer.testing import CliRunner
 from fluvial.base.transport.admin import KafkaRequestError
 from fluvial.base.web.keys import KeyFile
 from fluvial.cli import build_app
+from fluvial.deployment.monitoring.observations import Problem
 from fluvial.operations import doctor
-from fluvial.operations.doctor.advice import Advice, check_skew, convert_findings
+from fluvial.operations.doctor.advice import check_skew, convert_findings
 from fluvial.operations.doctor.cassandra import check_consistency, replicas_for
 from fluvial.operations.doctor.configuration import check_settings, loopback
 from fluvial.operations.doctor.kafka import check_groups
@@ -24,7 +25,7 @@ from fluvial.operations.doctor.state import check_cache
 from fluvial.settings import Settings
 
 
-def advice(found: list[Advice], level: str) -> list[str]:
+def advice(found: list[Problem], level: str) -> list[str]:
     assert all(a.what and (a.level == "ok" or (a.why and a.do)) for a in found)
     return [a.what for a in found if a.level == level]
 
@@ -152,7 +153,7 @@ def test_unknown_setting_is_a_finding(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_rejected_cassandra_query_is_a_finding() -> None:
     from cassandra import Unauthorized
 
-    def ask() -> list[Advice]:
+    def ask() -> list[Problem]:
         raise Unauthorized("User reader has no SELECT permission")
 
     [found] = doctor._run_check("cassandra", ask)

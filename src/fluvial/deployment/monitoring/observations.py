@@ -50,13 +50,14 @@ class Problem:
     """Something that needs attention: ``what`` is wrong, what to ``do``, and ``why`` it matters.
 
     `fluvial status` shows the first two. `fluvial doctor` adds ``why``, and shows any ``details`` instead of the problem itself.
+    Only the doctor has notes, and lists the checks that have passed with the level "ok".
     """
 
     what: str
     do: str = ""
     why: str = ""
     area: str = "status"
-    level: Literal["error", "warning"] = "warning"
+    level: Literal["error", "warning", "note", "ok"] = "warning"
     details: "tuple[Problem, ...]" = ()
     #: The line of `fluvial status` and of the page.
     text: str = field(init=False)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from fluvial.base.cassandra import DRIVER_ERRORS
 from fluvial.base.transport.deployment import read_deployment
+from fluvial.deployment.monitoring.observations import Problem
 from fluvial.deployment.monitoring.problems import assess
 from fluvial.deployment.monitoring.servers import SERVER_NAMES, SLOW_HINT, next_step, probe_all
 from fluvial.errors import FluvialError
-from fluvial.operations.doctor.advice import Advice
 from fluvial.operations.doctor.cassandra import check_cassandra
 from fluvial.operations.doctor.configuration import check_settings
 from fluvial.operations.doctor.kafka import check_kafka, check_registry
@@ -20,19 +20,17 @@ from fluvial.operations.overview import observe_deployment
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 
-Check = Callable[[], Iterable[Advice]]
+Check = Callable[[], Iterable[Problem]]
 
 
-def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -> list[Advice]:
+def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -> list[Problem]:
     """Return all findings. ``cluster`` is the local cluster's directory, if there is one. Blocking."""
     findings = [*check_settings(settings), *check_packages()]
     findings += _run_check("keys", lambda: check_keys(settings)) + _run_check("storage", check_profiles)
     missing, slow_servers = probe_all(settings)
+    findings += [Problem("it answers slowly", SLOW_HINT, "commands may time out", name) for name in slow_servers]
     findings += [
-        Advice("warning", name, "it answers slowly", "commands may time out", SLOW_HINT) for name in slow_servers
-    ]
-    findings += [
-        Advice("error", m.server, f"cannot reach {m}", "most commands need it", next_step([m])) for m in missing
+        Problem(f"cannot reach {m}", next_step([m]), "most commands need it", m.server, "error") for m in missing
     ]
     answering = SERVER_NAMES.keys() - {one.server for one in missing}
     if catalog.tables and "kafka" in answering:
@@ -55,20 +53,19 @@ def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -
     return findings
 
 
-def list_problems(settings: Settings, catalog: Catalog) -> list[Advice]:
+def list_problems(settings: Settings, catalog: Catalog) -> list[Problem]:
     """Return the problems that `fluvial status` shows for everything but the servers. Blocking; raises `FluvialError`."""
     summaries = assess(observe_deployment(settings, catalog, max_sampled_tables=sys.maxsize)).problems
-    problems = (problem for summary in summaries for problem in summary.details or [summary])
-    return [Advice(one.level, one.area, one.what, one.why, one.do) for one in problems]
+    return [problem for summary in summaries for problem in summary.details or [summary]]
 
 
-def _run_check(area: str, check: Check) -> list[Advice]:
+def _run_check(area: str, check: Check) -> list[Problem]:
     """Return the findings of a check. If it fails, that is the only one."""
     try:
         return list(check())
     except FluvialError as e:
-        return [Advice("error", area, e.message, "most commands need it", e.hint or "check it with `fluvial status`")]
+        return [Problem(e.message, e.hint or "check it with `fluvial status`", "most commands need it", area, "error")]
     except DRIVER_ERRORS as e:
         message = f"Cassandra accepted the connection, but a query failed: {type(e).__name__}: {e}"
         remedy = "check Cassandra's log, and the permissions of the role"
-        return [Advice("error", area, message, "rows cannot be written or read", remedy)]
+        return [Problem(message, remedy, "rows cannot be written or read", area, "error")]
