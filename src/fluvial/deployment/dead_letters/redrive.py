@@ -158,19 +158,13 @@ def end_running_redrive(kafka: KafkaSettings) -> None:
 class DeadLetterHandler:
     """Sends and marks dead letters, with one transaction per call. Blocking; use it as a context manager."""
 
-    def __init__(
-        self,
-        kafka: KafkaSettings,
-        *,
-        external: "ExternalLetters | None" = None,
-        now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
-    ) -> None:
+    def __init__(self, kafka: KafkaSettings, *, external: "ExternalLetters | None" = None) -> None:
         """``external`` is needed to redrive the records of external topics."""
         self._kafka = kafka
         self._external = external
         self._reread_topics: set[str] = set()
         self._resolutions_topic = kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
-        self._now_ms = now_ms
+        self._now_ms = kafka.clients.now_ms
         self._facts = TopicConfigs(kafka)
         self._admin = KafkaAdmin.connect(kafka)
         self._publisher = TransactionalPublisher(kafka, kafka.id(TRANSACTIONAL_ID), timeout_seconds=TRANSACTION_SECONDS)

@@ -11,7 +11,6 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any, Protocol
 
 from cassandra.metadata import protect_value
@@ -46,6 +45,10 @@ CREATE TABLE IF NOT EXISTS schema_migrations (
 DDL_SECONDS = 60.0
 _MIGRATION_SCOPE = "fluvial"
 _CREATION = re.compile(r"CREATE TABLE IF NOT EXISTS (\w+)")
+_QUOTED = "'[^']*'|\"[^\"]*\""
+# Comments count as whitespace.
+_QUOTE_OR_SPACE = re.compile(rf"(?P<quoted>{_QUOTED})|(?:\s|--[^\n]*|//[^\n]*|/\*.*?\*/)+", re.DOTALL)
+_STATEMENT = re.compile(rf"(?:{_QUOTED}|[^;])+")
 
 # New in Cassandra 5.0. With these parameters, it works like the size-tiered strategy of older releases.
 _UNIFIED = re.compile(r"'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'")
@@ -130,39 +133,10 @@ def _apply_migration(session: CqlSession, migration: Migration, pending: Iterabl
     )
 
 
-@lru_cache(256)
 def statements(text: str) -> tuple[str, ...]:
     """Split CQL into statements without comments; whitespace outside of quotes is normalised."""
-    out: list[str] = []
-    current: list[str] = []
-    i = 0
-    while i < len(text):
-        two = text[i : i + 2]
-        if two in ("--", "//"):
-            end = text.find("\n", i)
-            i = len(text) if end < 0 else end
-        elif two == "/*":
-            end = text.find("*/", i + 2)
-            i = len(text) if end < 0 else end + 2
-            current.append(" ")
-        elif text[i] in "'\"":
-            end = text.find(text[i], i + 1)
-            end = len(text) - 1 if end < 0 else end
-            current.append(text[i : end + 1])
-            i = end + 1
-        elif text[i] == ";":
-            out.append("".join(current).strip())
-            current = []
-            i += 1
-        elif text[i].isspace():
-            if current and current[-1] != " ":
-                current.append(" ")
-            i += 1
-        else:
-            current.append(text[i])
-            i += 1
-    out.append("".join(current).strip())
-    return tuple(filter(None, out))
+    normalised = _QUOTE_OR_SPACE.sub(lambda match: match["quoted"] or " ", text)
+    return tuple(filter(None, map(str.strip, _STATEMENT.findall(normalised))))
 
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")

@@ -36,6 +36,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.plan.copy_names import position_topic
 from fluvial.stream_apps.plan.graph import Catalog, Role
 
+TIMEOUT_SECONDS = 30.0
 SIDE_TOPIC_HOURS = 30 * 24
 EVENT_BYTES = 1 << 20
 CHECKPOINT_BYTES = 8 << 20
@@ -178,59 +179,59 @@ def required_retentions(catalog: Catalog, kafka: KafkaSettings, worker_group: st
     return retentions
 
 
-def ensure_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: float = 30.0) -> list[Finding]:
+def ensure_topics(admin: AdminClient, specs: Sequence[TopicSpec]) -> list[Finding]:
     """Create missing topics and compare the others, except for their required retention. Nothing is altered.
 
     Raises:
         ProvisioningError: Kafka is unavailable, or rejects a topic.
     """
-    metadata = _read_metadata(admin, timeout_seconds)
+    metadata = _read_metadata(admin)
     existing = metadata.topics
-    missing = _settle_replicas(admin, metadata, [s for s in specs if s.name not in existing], timeout_seconds)
+    missing = _settle_replicas(admin, metadata, [s for s in specs if s.name not in existing])
     created: dict[str, TopicSpec] = {}
     for request in _requests(missing):
-        created |= _create(admin, request, timeout_seconds)
+        created |= _create(admin, request)
     raced = {s.name for s in missing} - created.keys()
     compared = [s for s in specs if s.name in existing or s.name in raced]
     if missing:  # callers use the new topics at once
-        existing = _existing(admin, {s.name for s in missing}, timeout_seconds)
-    configs = _configs(admin, [s.name for s in compared], timeout_seconds)
+        existing = _existing(admin, {s.name for s in missing})
+    configs = _configs(admin, [s.name for s in compared])
     findings = {s.name: _created_finding(s, created[s.name]) for s in missing if s.name in created}
     for s in compared:
         findings[s.name] = _compared(s, existing[s.name], configs[s.name])
     return [findings[s.name] for s in specs]
 
 
-def create_missing_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: float = 30.0) -> None:
+def create_missing_topics(admin: AdminClient, specs: Sequence[TopicSpec]) -> None:
     """Create the topics that do not exist. Unlike `ensure_topics`, it does not read the settings of the others."""
-    existing = _existing(admin, set(), timeout_seconds)
+    existing = _existing(admin, set())
     if missing := [spec for spec in specs if spec.name not in existing]:
-        ensure_topics(admin, missing, timeout_seconds)
+        ensure_topics(admin, missing)
 
 
-def delete_topics(admin: AdminClient, names: Sequence[str], timeout_seconds: float = 30.0) -> None:
+def delete_topics(admin: AdminClient, names: Sequence[str]) -> None:
     """Delete some topics, as far as they exist, and wait until the brokers no longer list them.
 
     Raises:
         ProvisioningError, TransportError: Kafka is unavailable, or refuses it.
     """
-    existing = sorted(_existing(admin, set(), timeout_seconds).keys() & names)
+    existing = sorted(_existing(admin, set()).keys() & names)
     lease = CURRENT_LEASE.get()
     if existing and not (lease and lease.delete_topics(existing)):
-        _delete_by_name(admin, existing, timeout_seconds)
-    deadline = time.monotonic() + timeout_seconds
-    while existing and (listed := _existing(admin, set(), timeout_seconds).keys() & existing):
+        _delete_by_name(admin, existing)
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while existing and (listed := _existing(admin, set()).keys() & existing):
         require_lease()  # the next holder of the lease may have created it again
         if time.monotonic() > deadline:
             raise ProvisioningError(f"topic {min(listed)} is deleted, but still listed", hint="retry in a moment")
         time.sleep(0.05)
 
 
-def _delete_by_name(admin: AdminClient, names: list[str], timeout_seconds: float) -> None:
+def _delete_by_name(admin: AdminClient, names: list[str]) -> None:
     require_lease()
-    for name, future in admin.delete_topics(names, operation_timeout=timeout_seconds).items():
+    for name, future in admin.delete_topics(names, operation_timeout=TIMEOUT_SECONDS).items():
         try:
-            future.result(timeout=timeout_seconds + 5)
+            future.result(timeout=TIMEOUT_SECONDS + 5)
         except (KafkaException, TimeoutError) as e:
             raise ProvisioningError(
                 f"cannot delete topic {name}: {_reason(e)}", hint="check the user's permissions and delete.topic.enable"
@@ -266,33 +267,29 @@ def _config(role: Role, kafka: KafkaSettings) -> dict[str, str]:
     return config
 
 
-def _read_metadata(admin: AdminClient, timeout_seconds: float) -> ClusterMetadata:
+def _read_metadata(admin: AdminClient) -> ClusterMetadata:
     try:
-        return admin.list_topics(timeout=timeout_seconds)
+        return admin.list_topics(timeout=TIMEOUT_SECONDS)
     except KafkaException as e:
         raise ProvisioningError(
             f"cannot list Kafka's topics: {_reason(e)}", hint="check that it is running, and the setting kafka.brokers"
         ) from e
 
 
-def _settle_replicas(
-    admin: AdminClient, metadata: ClusterMetadata, specs: Sequence[TopicSpec], timeout_seconds: float
-) -> list[TopicSpec]:
+def _settle_replicas(admin: AdminClient, metadata: ClusterMetadata, specs: Sequence[TopicSpec]) -> list[TopicSpec]:
     """Return new topics with a replication factor and ``min.insync.replicas``."""
     default = 0
     settled = []
     for spec in specs:
         if spec.replication_factor is None and not default:
-            default = _find_default_replicas(admin, metadata, spec.name, timeout_seconds)
+            default = _find_default_replicas(admin, metadata, spec.name)
         replicas = spec.replication_factor or max(default, int(spec.config.get(MIN_INSYNC, 1)))
         config = {MIN_INSYNC: str(choose_min_insync(replicas)), **spec.config}
         settled.append(replace(spec, replication_factor=replicas, config=config))
     return settled
 
 
-def _find_default_replicas(
-    admin: AdminClient, metadata: ClusterMetadata, new_topic: str, timeout_seconds: float
-) -> int:
+def _find_default_replicas(admin: AdminClient, metadata: ClusterMetadata, new_topic: str) -> int:
     """Return the default replication factor, by asking the controller to validate a topic with each higher one.
 
     A broker that is down is not in the metadata unless it has replicas, but the controller still accepts it for new ones.
@@ -301,16 +298,16 @@ def _find_default_replicas(
     for replicas in range(MAX_DEFAULT_REPLICAS, known_replicas, -1):
         request = [NewTopic(new_topic, num_partitions=1, replication_factor=replicas)]
         with suppress(KafkaException):
-            admin.create_topics(request, validate_only=True, request_timeout=timeout_seconds)[new_topic].result()
+            admin.create_topics(request, validate_only=True, request_timeout=TIMEOUT_SECONDS)[new_topic].result()
             return replicas
     return known_replicas
 
 
-def _existing(admin: AdminClient, certain: Set[str], timeout_seconds: float) -> Mapping[str, Any]:
+def _existing(admin: AdminClient, certain: Set[str]) -> Mapping[str, Any]:
     """Return all topics. Wait for the ``certain`` ones, because a broker learns of a new topic after the controller."""
-    deadline = time.monotonic() + timeout_seconds
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
-        topics: Mapping[str, Any] = _read_metadata(admin, timeout_seconds).topics
+        topics: Mapping[str, Any] = _read_metadata(admin).topics
         if not (unheard := certain - topics.keys()):
             return topics
         if time.monotonic() > deadline:
@@ -333,7 +330,7 @@ def _requests(specs: Iterable[TopicSpec]) -> list[list[TopicSpec]]:
     return requests
 
 
-def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: float) -> dict[str, TopicSpec]:
+def _create(admin: AdminClient, specs: Sequence[TopicSpec]) -> dict[str, TopicSpec]:
     """Create topics and return them by name. A topic that another process has created meanwhile is left out.
 
     If the server rejects the settings of a topic, it is created and returned with fewer.
@@ -349,11 +346,11 @@ def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: flo
     by_name = {s.name: s for s in specs}
     require_lease()
     futures: dict[str, Future[Any]] = admin.create_topics(
-        new, operation_timeout=timeout_seconds, request_timeout=timeout_seconds
+        new, operation_timeout=TIMEOUT_SECONDS, request_timeout=TIMEOUT_SECONDS
     )
     for name, future in futures.items():
         try:
-            future.result(timeout=timeout_seconds + 5)
+            future.result(timeout=TIMEOUT_SECONDS + 5)
         except (KafkaException, TimeoutError) as e:
             if isinstance(e, KafkaException) and e.args[0].code() == KafkaError.TOPIC_ALREADY_EXISTS:
                 continue
@@ -367,7 +364,7 @@ def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: flo
                 hint="check that all brokers run, kafka.partitions, kafka.replication_factor and the user's permissions",
             ) from e
         created[name] = by_name[name]
-    return created | _create(admin, again, timeout_seconds) if again else created
+    return created | _create(admin, again) if again else created
 
 
 def _settings_to_omit(spec: TopicSpec, reason: str) -> Set[str]:
@@ -384,14 +381,14 @@ def _created_finding(declared: TopicSpec, created: TopicSpec) -> Finding:
     return Finding("topic", declared.name, "created", notes=notes)
 
 
-def _configs(admin: AdminClient, names: Sequence[str], timeout_seconds: float) -> dict[str, dict[str, str]]:
+def _configs(admin: AdminClient, names: Sequence[str]) -> dict[str, dict[str, str]]:
     if not names:
         return {}
     resources = [ConfigResource(ConfigResource.Type.TOPIC, name) for name in names]
     configs: dict[str, dict[str, str]] = {}
-    for resource, future in admin.describe_configs(resources, request_timeout=timeout_seconds).items():
+    for resource, future in admin.describe_configs(resources, request_timeout=TIMEOUT_SECONDS).items():
         try:
-            entries = future.result(timeout=timeout_seconds + 5)
+            entries = future.result(timeout=TIMEOUT_SECONDS + 5)
         except (KafkaException, TimeoutError) as e:
             if isinstance(e, KafkaException) and e.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 raise ProvisioningError(

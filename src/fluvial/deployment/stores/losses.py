@@ -37,8 +37,7 @@ from fluvial.deployment.stores.sink_progress import (
     read_sink_progress,
     write_sink_progress,
 )
-from fluvial.deployment.stores.topics import first_offsets, read_topic_ends, truncated_partitions
-from fluvial.errors import FluvialError
+from fluvial.errors import FluvialError, TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.plan.graph import Catalog
@@ -193,7 +192,7 @@ class StoreCheck:
             stored = self._read_progress(self._views)
             if not stored:
                 return []
-            current = read_topic_ends(self._admin, {topic for view in self._views for topic in self._inputs(view)})
+            current = _read_topic_ends(self._admin, {topic for view in self._views for topic in self._inputs(view)})
             return self._source_losses(stored, current)
 
     def list_names(self) -> list[str]:
@@ -224,7 +223,7 @@ class StoreCheck:
             views = [view for view in self._views if names is None or view.name in names]
             stored = self._read_progress(views)
             topics = {view.name: (*self._inputs(view), view.result_topic) for view in views}
-            current = read_topic_ends(self._admin, {topic for own in topics.values() for topic in own})
+            current = _read_topic_ends(self._admin, {topic for own in topics.values() for topic in own})
             losses = self._source_losses(stored, current)
             result_topics = [view.result_topic for view in views if view.result_topic in current]
             places = partitions_of({topic: len(current[topic].ends) for topic in result_topics})
@@ -341,15 +340,16 @@ class StoreCheck:
             return "topic recreated", f"topic {topic} was lost or created again after rows were computed with it"
         if len(noted.ends) != len(current.ends):
             return "partitions added", f"topic {topic} has {len(current.ends)} partitions now; it had {len(noted.ends)}"
-        if topic == self._checkpoint_topic or not truncated_partitions(self._admin, topic, noted):
+        if topic == self._checkpoint_topic or not _find_truncated_partitions(self._admin, topic, noted):
             return None
         self._settings.clients.sleep(CONFIRM_SECONDS)
-        if partitions := truncated_partitions(self._admin, topic, noted):
+        if partitions := _find_truncated_partitions(self._admin, topic, noted):
             return "log truncated", f"{topic}{partitions} has lost its newest records, as after a restore from a backup"
         return None
 
     def _has_deleted_records(self, topics: Sequence[str], current: Mapping[str, TopicEnds]) -> bool:
-        return any(any(first_offsets(self._admin, t, len(current[t].ends))) for t in topics if t in current)
+        places = partitions_of({topic: len(current[topic].ends) for topic in topics if topic in current})
+        return any(self._admin.first_offsets(places).values())
 
     def _check_results(
         self, view: ResultTable, progress: SinkProgress, current: TopicEnds
@@ -414,3 +414,39 @@ class StoreCheck:
             return False
         table = f"{protect_name(self._keyspace)}.{protect_name(result.name)}"
         return self._session.execute(f"SELECT {ROW_ID} FROM {table} LIMIT 1").one() is None  # noqa: S608 (quoted)
+
+
+def _read_topic_ends(admin: KafkaAdmin, topics: Collection[str]) -> dict[str, TopicEnds]:
+    """Return the ends of some topics. A topic that does not exist is left out.
+
+    Raises:
+        TransportError: Kafka does not answer, or denies access.
+    """
+    shapes = admin.topic_shapes(topics)
+    places = {topic: [(topic, p) for p in range(shape.partitions)] for topic, shape in shapes.items()}
+    every_place = [place for own in places.values() for place in own]
+    ends = admin.end_offsets(every_place)
+    try:
+        # After the ends, so that it includes all records before them.
+        newest = admin.newest_timestamps(every_place)
+    except TransportError:  # brokers before Kafka 3.0 cannot tell
+        newest = {}
+    return {
+        topic: TopicEnds(
+            shapes[topic].id,
+            tuple(ends[place] for place in own),
+            tuple(newest.get(place, -1) for place in own),
+        )
+        for topic, own in places.items()
+    }
+
+
+def _find_truncated_partitions(admin: KafkaAdmin, topic: str, noted: TopicEnds) -> list[int]:
+    """Return the partitions that no longer have the records before the noted ends, even if newer ones have their offsets.
+
+    After a restore from a backup, a partition is shorter, or has grown again with timestamps later than any that was noted.
+    """
+    ends = admin.end_offsets([(topic, p) for p in range(len(noted.ends))])
+    later = {(topic, p): ms + 1 for p, ms in enumerate(noted.newest_ms) if ms >= 0}
+    first_later = {p: offset for (_, p), (offset, _) in admin.first_since(later).items()}
+    return [p for p, end in enumerate(noted.ends) if ends[topic, p] < end or first_later.get(p, end) < end]

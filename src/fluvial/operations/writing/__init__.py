@@ -1,5 +1,5 @@
 """``INSERT`` and ``DELETE`` of ``fluvial sql``. The API and the MySQL protocol use none of this.
 
 `scripts` divides a text into statements, `rows` lets DuckDB compute the rows of one,
-`table_writer` publishes them like an import, and `ignored_rows` explains why a table ignores some of them.
+and `table_writer` publishes them like an import.
 """

@@ -29,7 +29,6 @@ from fluvial.operations.imports.conflicts import predict_effects
 from fluvial.operations.imports.horizon_check import HorizonCheck, can_expire
 from fluvial.operations.imports.importing import build_worker_check
 from fluvial.operations.imports.prior_rows import PriorRows
-from fluvial.operations.writing.ignored_rows import explain_ignored_rows, may_ignore_rows
 from fluvial.operations.writing.rows import compute_inserted_rows, find_deleted_events, find_deletions
 from fluvial.operations.writing.scripts import Delete, Insert
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
@@ -131,7 +130,7 @@ class TableWriter:
             rows = find_deletions(statement, self._open_database(), options, self._settings.clients.now_ms())
             destination = replace(destination, privacy=NO_PRIVACY_RULES)  # a stored key is a pseudonym already
         may_be_late = isinstance(statement, Insert) and can_expire(statement.table)
-        prior_rows = PriorRows(destination.open_reader) if may_be_late or may_ignore_rows(statement) else None
+        prior_rows = PriorRows(destination.open_reader) if may_be_late or _may_ignore_rows(statement) else None
         horizon_check = None
         if may_be_late and prior_rows is not None and prior_rows.may_have_horizon:
             read_horizons = prior_rows.read_present_horizons
@@ -222,7 +221,7 @@ def _predict_result(
     """
     total = sum(map(len, batches))
     name = statement.table.name
-    if prior_rows is None or not may_ignore_rows(statement):
+    if prior_rows is None or not _may_ignore_rows(statement):
         return WriteResult(total)
     try:
         ignored_rows, conflicts = predict_effects(
@@ -242,7 +241,7 @@ def _predict_result(
     examples = ", ".join(f"row {number}" for number in ignored_rows[:SHOWN_REASONS])
     if len(ignored_rows) > SHOWN_REASONS:
         examples += ", …"
-    warning = f"{count_of(len(ignored_rows), 'row')} ignored by {name} ({examples}): {explain_ignored_rows(statement)}"
+    warning = f"{count_of(len(ignored_rows), 'row')} ignored by {name} ({examples}): {_explain_ignored_rows(statement)}"
     return WriteResult(total - len(ignored_rows), (warning,))
 
 
@@ -266,3 +265,31 @@ def _refuse_invalid(rejected: Sequence[RejectedLine], total: int) -> None:
     reasons = "; ".join(f"row {line.line}: {line.kind or line.reason}" for line in rejected[:SHOWN_REASONS])
     count = f"{len(rejected):,} of {total:,} rows are invalid: " if len(rejected) > 1 else ""
     raise StatementError(count + reasons, hint="correct or remove such rows; the statement has written nothing")
+
+
+def _may_ignore_rows(statement: Insert | Delete) -> bool:
+    """Return whether the effect of a statement depends on the stored rows."""
+    table = statement.table
+    return isinstance(statement, Delete) or bool(
+        table.identity or table.version or table.deleted or table.has_expiring_rows
+    )
+
+
+def _explain_ignored_rows(statement: Insert | Delete) -> str:
+    """Return why a table ignores rows of a statement."""
+    table = statement.table
+    if isinstance(statement, Delete):
+        return (
+            "the row has changed meanwhile, or its producer has written it to another partition than its key has; "
+            "repeat the statement, or run `fluvial audit`"
+        )
+    if not table.primary_key:
+        return f"an earlier event has the same identity ({', '.join(table.identity_columns)})"
+    reasons = []
+    if table.version:
+        reasons.append(f"a stored or deleted row of that key has a greater version ({', '.join(table.version)})")
+    if table.deleted:
+        reasons.append(f"{table.deleted} is true and there is no row to delete")
+    if table.retention_ms:
+        reasons.append("the row of that key has expired")
+    return ", or ".join(reasons)

@@ -27,7 +27,6 @@ from fluvial.base.transport.passed_ranges import PassedRanges
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.views import rewriting
 from fluvial.deployment.changes.views.dead_letters import WatchedRecords, find_redriven_offsets
-from fluvial.deployment.changes.views.deletions import require_fitting_deletions
 from fluvial.deployment.changes.views.deployed_tables import DeployedPartition
 from fluvial.deployment.changes.views.edits.conversion import RowConversion
 from fluvial.deployment.changes.views.edits.counts import EditCounts, count_conversion, count_differences
@@ -39,7 +38,7 @@ from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.plan.views.nodes import ID
 from fluvial.stream_apps.plan.views.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
-from fluvial.stream_apps.views.messages.deletion_marks import list_undone_marks
+from fluvial.stream_apps.views.messages.deletion_marks import list_undone_marks, read_deletion_marks
 from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
 from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import open_table
@@ -327,7 +326,7 @@ class TableRows:
         async for fetched in self._inputs.read(stage.partition, first, end):
             records = _drop_records(fetched, list_undone_marks(fetched, operator.undone_statements))
             if not self._recipe.accepts_losses:
-                require_fitting_deletions(operator.table.declared, records, first)
+                _require_fitting_deletions(operator.table.declared, records, first)
             await listener.process(stage, self._skip_expiry(records), end)
             activity = f"records of partition {stage.partition}"
             self._report(ProgressUpdate(self._step.name, activity, records.next_offset - first, end - first))
@@ -352,3 +351,18 @@ def continue_partition(factory: StageFactory, partition: TablePartition) -> Part
     for branch in stage.branches:
         branch.next_offset = partition.next_offset
     return stage
+
+
+def _require_fitting_deletions(table: SqlTable, records: RecordColumns, first_offset: int) -> None:
+    """Raise a `ChangeError` if a batch has a deletion mark from ``first_offset`` on that does not fit the declared table.
+
+    A rebuild must apply each ``DELETE`` again. After some edits, its mark no longer identifies the events that it has deleted.
+    """
+    for offset, mark in read_deletion_marks(records).items():
+        if offset >= first_offset and not mark.fits(table):
+            raise ChangeError(
+                f"no checkpoint of table {table.name} has the DELETE at {records.topic}[{records.partition}]@{offset}, "
+                "which cannot be repeated after this edit",
+                hint="let workers with the previous declaration write a checkpoint, and try again. "
+                "With --incomplete, deleted events may come back",
+            )
