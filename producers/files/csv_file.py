@@ -31,11 +31,10 @@ from fluvial.producers.files.source_files import (
     comparable_name,
     truncated_chunk,
 )
-from fluvial.producers.files.text_files import TextBlockReader
+from fluvial.producers.files.text_files import MAX_RECORD_BYTES, TextBlockReader
 
 BLOCK_BYTES = 4 << 20
 MAX_ROW_BYTES = 1 << 20
-MAX_LINE_BYTES = 64 << 20
 SAMPLE_BYTES = 1 << 16
 # A line of only these bytes is blank. NUL is what remains in a file after a power failure, and 0x1a ends text files in DOS.
 _PADDING = b" \t\r\n\0\x1a"
@@ -142,14 +141,9 @@ class CsvFile(SourceFile):
         """Read the file from its start."""
         melted = [part for m in melted for part in self._expanded(m)]
         blocks = self._blocks(BLOCK_BYTES)
-        line, heading = 1, self._layout.skipped
-        stream = iter(blocks)
-        rest = next(stream, b"")
-        while True:
-            block = next(stream, b"")
-            # The line at which a damaged file ends may lack digits.
-            final = not block and not blocks.damage
-            data = np.frombuffer(rest, np.uint8)
+        heading = self._layout.skipped
+        for text, final in blocks.read_unconsumed():
+            data = np.frombuffer(text, np.uint8)
             start, end, fields, at_line, behind, lines, padded = split_rows(
                 data, ord(self._delimiter), final, MAX_ROW_BYTES
             )
@@ -160,23 +154,18 @@ class CsvFile(SourceFile):
             filled[:skipped] = False
             if len(self._header) > 1:
                 for i in np.flatnonzero(fields == 1).tolist():
-                    filled[i] &= bool(rest[start[i] : end[i]].strip(_PADDING))
-            filled[self._repeated_headers(rest, start, end)] = False
+                    filled[i] &= bool(text[start[i] : end[i]].strip(_PADDING))
+            filled[self._repeated_headers(text, start, end)] = False
             if self._layout.annotated:
                 filled[data[start] == ord("#")] = False
             start, end, fields, at_line = start[filled], end[filled], fields[filled], at_line[filled]
             if len(start):
-                rows = start, end, fields, at_line + line
+                rows = start, end, fields, at_line + blocks.line
                 position = blocks.position * self.file.size // self._text.size
-                yield self._chunk(rest, rows, columns, melted, position, padded=padded)
-            line += lines
-            rest = rest[behind:] + block
-            too_long = len(rest) > MAX_LINE_BYTES
-            if not block or too_long:
-                break
-        reason = "no line end in the next 64 MB" if too_long else blocks.damage
-        if reason:
-            yield truncated_chunk(columns, line, reason, blocks.position)
+                yield self._chunk(text, rows, columns, melted, position, padded=padded)
+            blocks.consume(behind, lines)
+        if blocks.damage:
+            yield truncated_chunk(columns, blocks.line, blocks.damage, blocks.position)
 
     def _repeated_headers(self, data: bytes, start: I64, end: I64) -> list[int]:
         """Return the rows that repeat the column names, as in a file that consists of several exports."""
@@ -285,7 +274,7 @@ class CsvFile(SourceFile):
             if len(head) < sample_bytes:
                 continue
             layout = infer(head, final=False)
-            if layout is not None or len(head) > MAX_LINE_BYTES:
+            if layout is not None or len(head) > MAX_RECORD_BYTES:
                 break
             sample_bytes = 2 * len(head)
         else:

@@ -23,7 +23,6 @@ from fluvial.producers.files.source_files import NOT_UTF8
 from fluvial.producers.files.text_files import TextBlockReader
 from fluvial.producers.files.typed_json import TYPED_VALUE, plain_value
 
-MAX_LINE_BYTES = 64 << 20
 _BEGINNING_BYTES = 1 << 18
 _LONG_NUMBER = re.compile(rb"[\d.]{%d}" % (EXACT_DIGITS + 1))
 # The numbers whose text `parse_float` keeps: long ones, tiny ones, and those that end with a zero or an exponent.
@@ -38,7 +37,8 @@ class JsonRecords:
         self._encoding = encoding
         self.notes: list[str] = []
         beginning = next(iter(TextBlockReader(file, _BEGINNING_BYTES, encoding)), b"")
-        self._by_line = not (_is_array(beginning) or _is_spread(beginning))
+        self._is_array = _is_array(beginning)
+        self._by_line = not (self._is_array or _is_spread(beginning))
         self._typed = TYPED_VALUE.search(beginning) is not None
         if not self._by_line:
             self.notes.append("a JSON array or objects that are not one per line")
@@ -49,24 +49,16 @@ class JsonRecords:
         """Yield batches of about ``size`` bytes. A record that is incomplete because the file is damaged is omitted."""
         blocks = TextBlockReader(self._file, size, self._encoding)
         split = _split_lines if self._by_line else _split_values
-        rest, line = b"", 1
-        stream = iter(blocks)
-        block = next(stream, b"")
-        is_array, ending = not self._by_line and block.lstrip().startswith(b"["), b""
-        while block:
-            ending = block.rstrip()[-1:] or ending
-            following = next(stream, b"")
-            texts, numbers, rest, lines = split(rest + block, not following and not blocks.damage)
+        ending = b""
+        for data, final in blocks.read_unconsumed():
+            ending = data.rstrip()[-1:] or ending
+            texts, numbers, behind, lines = split(data, final)
             if texts:
-                yield self._parse_batch(texts, [line + n for n in numbers], blocks.position)
-            line += lines
-            if len(rest) > MAX_LINE_BYTES:
-                blocks.damage = "no line end in the next 64 MB" if self._by_line else "no object ends in the next 64 MB"
-                break
-            block = following
-        is_cut = is_array and ending in (b"[", b"}", b",")
+                yield self._parse_batch(texts, [blocks.line + n for n in numbers], blocks.position)
+            blocks.consume(behind, lines)
+        is_cut = self._is_array and ending in (b"[", b"}", b",")
         if damage := blocks.damage or ("the file ends before its array is closed" if is_cut else None):
-            yield truncated_batch(line, damage, blocks.position)
+            yield truncated_batch(blocks.line, damage, blocks.position)
 
     def _parse_batch(self, texts: list[bytes], lines: Sequence[int], position: int) -> RecordBatch:
         records: list[Record] = []
@@ -122,17 +114,17 @@ def _load_json(raw: bytes) -> Any:
         return load_json(raw, _PLAIN_DECODER)
 
 
-def _split_lines(data: bytes, final: bool) -> tuple[list[bytes], Sequence[int], bytes, int]:
-    """Return complete lines with their numbers from 0, the text after them, and the number of lines before it."""
+def _split_lines(data: bytes, final: bool) -> tuple[list[bytes], Sequence[int], int, int]:
+    """Return complete lines with their numbers from 0, and the numbers of bytes and lines that they take."""
     whole, line_end, rest = (data.removesuffix(b"\n"), b"", b"") if final else data.rpartition(b"\n")
     lines = whole.split(b"\n") if line_end or final else []
-    return lines, range(len(lines)), rest, len(lines)
+    return lines, range(len(lines)), len(data) - len(rest), len(lines)
 
 
-def _split_values(data: bytes, final: bool) -> tuple[list[bytes], Sequence[int], bytes, int]:
-    """Return complete objects with their first lines from 0, the text after them, and the number of lines before it."""
+def _split_values(data: bytes, final: bool) -> tuple[list[bytes], Sequence[int], int, int]:
+    """Return complete objects with their first lines from 0, and the numbers of bytes and lines that they take."""
     start, end, line, behind, lines = split_objects(np.frombuffer(data, np.uint8), final)
-    return [data[a:b] for a, b in zip(start.tolist(), end.tolist(), strict=True)], line.tolist(), data[behind:], lines
+    return [data[a:b] for a, b in zip(start.tolist(), end.tolist(), strict=True)], line.tolist(), behind, lines
 
 
 def _is_spread(beginning: bytes) -> bool:

@@ -48,30 +48,23 @@ def read_line_protocol(
 ) -> Iterator[RecordBatch]:
     """Yield a table's row for each point, as ``rows`` builds it; without that, a sensor reading for each numeric field."""
     blocks = TextBlockReader(file, size, encoding)
-    rest, lines_before = b"", 0
-    for block in blocks:  # a block is parsed when the next one arrives, so that the last block is not split
-        text, rest = _split_before_last_time(rest)
-        rest += block
-        if text:
-            text = text.removesuffix(b"\n")
-            yield _parse_batch(text, rows, lines_before, blocks.position)
-            lines_before += text.count(b"\n") + 1
+    for data, final in blocks.read_unconsumed():
+        end = len(data) if final else data.rfind(b"\n") + 1 if blocks.damage else _find_lines_of_last_time(data)
+        if end:
+            yield _parse_batch(data[:end].removesuffix(b"\n"), rows, blocks.line - 1, blocks.position)
+        blocks.consume(end, data.count(b"\n", 0, end))
     if blocks.damage:
-        rest = rest[: rest.rfind(b"\n") + 1]  # its last line may be cut
-    if rest:
-        yield _parse_batch(rest, rows, lines_before, file.size)
-    if blocks.damage:
-        yield truncated_batch(lines_before + rest.count(b"\n") + 1, blocks.damage, file.size)
+        yield truncated_batch(blocks.line, blocks.damage, file.size)
 
 
-def _split_before_last_time(content: bytes) -> tuple[bytes, bytes]:
-    """Split a text before the lines with its last time, because further fields of their rows may follow in the next block."""
+def _find_lines_of_last_time(content: bytes) -> int:
+    """Return where the lines with a text's last time begin. Further fields of their rows may follow in the next block."""
     end = content.rfind(b"\n") + 1
     ending = content[content.rfind(b" ", 0, end) : end]
     start = end
     while ending.strip().isdigit() and content.endswith(ending, 0, start) and end - start < _MAX_HELD_BYTES:
         start = content.rfind(b"\n", 0, start - 1) + 1
-    return content[:start], content[start:]
+    return start
 
 
 def _parse_batch(text: bytes, rows: RowBuilder | None, lines_before: int, position: int) -> RecordBatch:

@@ -15,7 +15,6 @@ from fluvial.producers.convert.time_parser import LATEST_EPOCH
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.convert.written_values import UnparsedEvent
 from fluvial.producers.files.input_files import InputFile
-from fluvial.producers.files.json_file import MAX_LINE_BYTES
 from fluvial.producers.files.json_objects import split_objects
 from fluvial.producers.files.record_file import RecordBatch, truncated_batch
 from fluvial.producers.files.record_paths import Record
@@ -48,33 +47,28 @@ def read_senml(file: InputFile, encoding: str | None, size: int) -> Iterator[Rec
     """Yield the records with a value, each with its own fields and those of a sensor reading."""
     blocks = TextBlockReader(file, size, encoding)
     parser = _PackParser()
-    for block in blocks:
-        batch = parser.parse(block, blocks.position)
+    for data, final in blocks.read_unconsumed():
+        batch = parser.parse(data, final, blocks)
         if batch.records or batch.rejected:
             yield batch
-        if len(parser.rest) > MAX_LINE_BYTES:
-            break
-    if blocks.damage or parser.rest:
-        yield truncated_batch(parser.line, blocks.damage or "not JSON: a record does not end", blocks.position)
+    if blocks.damage:
+        yield truncated_batch(blocks.line, blocks.damage, blocks.position)
 
 
 class _PackParser:
-    """Carries base values from block to block, up to the end of their pack. ``rest`` is unparsed, and begins in ``line``."""
+    """Carries base values from block to block, up to the end of their pack."""
 
     def __init__(self) -> None:
-        self.rest = b""
-        self.line = 1
         self._base: dict[str, Any] = {}
 
-    def parse(self, block: bytes, position: int) -> RecordBatch:
-        data = self.rest + block
-        starts, ends, line_offsets, parsed_bytes, parsed_lines = split_objects(np.frombuffer(data, np.uint8), False)
+    def parse(self, data: bytes, final: bool, blocks: TextBlockReader) -> RecordBatch:
+        starts, ends, line_offsets, parsed_bytes, parsed_lines = split_objects(np.frombuffer(data, np.uint8), final)
         records = []
         lines = []
         texts = []
         rejected = []
         previous_end = 0
-        for start, end, line in zip(starts.tolist(), ends.tolist(), (line_offsets + self.line).tolist(), strict=True):
+        for start, end, line in zip(starts.tolist(), ends.tolist(), (line_offsets + blocks.line).tolist(), strict=True):
             self._skip(data[previous_end:start])
             previous_end = end
             text = data[start:end].decode(errors="backslashreplace")
@@ -88,9 +82,8 @@ class _PackParser:
                 lines.append(line)
                 texts.append(text)
         self._skip(data[previous_end:parsed_bytes])
-        self.rest = data[parsed_bytes:]
-        self.line += parsed_lines
-        return RecordBatch(records, lines, texts.__getitem__, rejected, position)
+        blocks.consume(parsed_bytes, parsed_lines)
+        return RecordBatch(records, lines, texts.__getitem__, rejected, blocks.position)
 
     def _skip(self, between_records: bytes) -> None:
         if b"[" in between_records:

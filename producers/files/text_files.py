@@ -8,12 +8,13 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 
 from fluvial.errors import FluvialError
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.source_files import ENCODING_HINT, NOT_UTF8, ImportFileError
 
+MAX_RECORD_BYTES = 64 << 20
 # What `json.detect_encoding` returns for a byte-order mark.
 _MARKED_ENCODINGS = ("utf-8-sig", "utf-16", "utf-32")
 _CODE_PAGES = {
@@ -101,13 +102,18 @@ def require_unicode(file: InputFile) -> None:
 
 
 class TextBlockReader:
-    """Reads a text file in blocks of UTF-8. ``position`` is the number of stored bytes that have been read."""
+    """Reads a text file in blocks of UTF-8.
+
+    ``position`` is the number of stored bytes that have been read, and ``line`` is the first line that has not been consumed.
+    """
 
     def __init__(self, file: InputFile, size: int, encoding: str | None = None) -> None:
         self._file = file
         self._size = size
         self._encoding = encoding
+        self._rest = b""
         self.position = 0
+        self.line = 1
         self.damage: str | None = None
 
     def __iter__(self) -> Iterator[bytes]:
@@ -116,6 +122,23 @@ class TextBlockReader:
             yield from filter(None, utf8_blocks(self._raw_blocks(), self._encoding))
         except UnicodeDecodeError as e:
             self.damage = f"not {e.encoding} from here on ({e.reason}); {ENCODING_HINT}"
+
+    def read_unconsumed(self) -> Iterator[tuple[bytes, bool]]:
+        """Yield each block behind the text that is left of earlier ones, and whether its last record is known to be complete.
+
+        The record at which a damaged file ends may lack digits, so it never counts as complete.
+        """
+        for block, following in pairwise(chain(self, [b""])):
+            self._rest += block
+            yield self._rest, not following and not self.damage
+            if len(self._rest) > MAX_RECORD_BYTES:
+                self.damage = "no record ends in the next 64 MB"
+                return
+
+    def consume(self, size: int, lines: int) -> None:
+        """Drop the beginning of the text that `read_unconsumed` has yielded last."""
+        self._rest = self._rest[size:]
+        self.line += lines
 
     def _raw_blocks(self) -> Iterator[bytes]:
         with closing(self._file.open()) as content:
