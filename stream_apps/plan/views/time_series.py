@@ -41,17 +41,20 @@ class SeriesCall:
         return f"({_join(self.arguments[parameter])})" if parameter in self.arguments else default
 
 
-def expand_series(text: str, own_names: Collection[str] = (), table_parameters: Collection[str] = ()) -> str:
+def expand_series(
+    text: str, own_names: Collection[str] = (), table_parameters: Collection[str] = (), start: Location = _STATEMENT
+) -> str:
     """Return SQL in which each call is a subquery. All lines keep their numbers.
 
     Args:
         text: a statement, or the body of a macro with some ``table_parameters``.
         own_names: the user's macros and functions, which take precedence.
+        start: where the text begins.
 
     Raises:
         PipelineError: a call has the wrong arguments.
     """
-    tokens = tokenize(text, _STATEMENT)
+    tokens = tokenize(text, start)
     parts = []
     end = 0
     for first, last in _find_calls(tokens, SERIES_FUNCTIONS.keys() - set(own_names)):
