@@ -290,7 +290,7 @@ class Recompute(Node):
         grouping_sets: the columns of each grouping set, if it is an aggregate.
         merges_rarely: whether its stores put off large merges, because most reads end in the newest run.
         batches_backlogs: whether it puts off the work that the next records of a backlog would make it repeat.
-        sorts_backlogs: whether it may take a large input in the order of its scopes.
+        sorts_backlogs: whether it may take a large input in the order of its scopes. `uses_fast_paths` says why some lack both.
         sorts_few_scopes: whether it does so even with few scopes, because replacing its rows is expensive.
         rank_limit: the greatest rank that it keeps, if it is a top N by rank.
         reads_top_rows: whether its input has only the rows of a top N.
@@ -329,10 +329,13 @@ class Recompute(Node):
     stores_output: ClassVar[bool] = True
 
     @property
-    def takes_shortcuts(self) -> bool:
-        """Whether its runner may skip work in ways that change when, or in which order, it passes on rows.
+    def uses_fast_paths(self) -> bool:
+        """Whether it may skip counting and sorting rows, drop unchanged ones, expire more, and add doubles without DuckDB.
 
-        Only the nodes of some released plans may not, because they must repeat their output after a crash.
+        The final rows are the same without these, but the stored state, the last digits of sums, and the offsets at which rows
+        are published may differ. A worker must repeat all of that exactly after a crash, even if an earlier release has done it
+        first. So a deployed plan that was made without ``batches_backlogs`` or ``sorts_backlogs`` keeps the slower ways
+        until it is rebuilt. Fast paths came together with the second field, and another field would change the digests.
         """
         return self.sorts_backlogs
 

@@ -402,9 +402,9 @@ class PlannedView:
         return any(isinstance(node, Recompute) and node.batches_backlogs for part in self.parts for node in part.nodes)
 
     @cached_property
-    def sorts_backlogs(self) -> bool:
-        """Whether any of its nodes may take a large input in the order of its scopes."""
-        return any(isinstance(node, Recompute) and node.sorts_backlogs for part in self.parts for node in part.nodes)
+    def uses_fast_paths(self) -> bool:
+        """Whether its input and its output may take the fast paths too; see `Recompute.uses_fast_paths`."""
+        return any(isinstance(node, Recompute) and node.uses_fast_paths for part in self.parts for node in part.nodes)
 
     @cached_property
     def route(self) -> list[str]:

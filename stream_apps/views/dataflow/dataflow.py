@@ -70,7 +70,9 @@ class RefreshRequest:
     open_channels: Set[int] = frozenset()  # the channels on which more changes may arrive in this epoch
     table: StoredTable | None = None  # the table as of the last received change, or later
     is_table_ahead: bool = False  # whether the table has changes that the nodes have not received yet
-    halves_subqueries: bool = False  # whether to halve the regions of a failing scalar subquery
+    # Whether to halve the regions of a failing scalar subquery, which leaves other work to the next refresh. Only a plan without
+    # epochs does so, because it must repeat its output at the same offsets after a crash.
+    splits_failed_subqueries: bool = False
     find_frontiers: Callable[[], Frontiers] | None = None  # for erasures: the frontiers of the last finished epoch
 
 
@@ -237,7 +239,7 @@ class Dataflow:
         failures = refreshed.failures
         context = RefreshContext(
             request.is_backlog,
-            request.halves_subqueries,
+            request.splits_failed_subqueries,
             request.table,
             failures,
             can_wait=lambda node: node is not urgent and self._can_wait(request, node),
@@ -337,7 +339,7 @@ class Dataflow:
         remaining_rows = [None if rows is None else _drop_logical_partitions(rows) for rows in remaining_rows]
         context = RefreshContext(
             is_backlog=False,
-            halves_subqueries=False,
+            splits_failed_subqueries=False,
             table=request.table,
             failures=[],
             can_wait=lambda _: False,

@@ -53,7 +53,7 @@ class Inbox:
         consolidating = {view.nodes[number] for number, runner in runners.items() if runner.traits.consolidates}
         # The nodes whose changes must be consolidated, because a reader needs their net effect.
         self._consolidated = {view.nodes[-1]}.union(*(node.inputs for node in view.nodes if node not in consolidating))
-        # Each of these optimizations moves the ends of portions, so earlier plans must do without them.
+        # Each of these optimizations moves the ends of portions.
         self.reads_ahead = self._collects_events = self._reads_in_file_order = False
         if view.batches_backlogs and place != SHUFFLE:
             traits = [runner.traits for runner in runners.values() if runner.stores]
@@ -136,8 +136,8 @@ class Inbox:
         else:
             names = [ID, SIGN, *self._view.nodes[channel].columns, *self._runners[channel].logical_partition_columns]
         changes = concat_rows([segment.open(names) for segment in self.changes[channel]])
-        # A single message is as good as the output of a node. Only earlier plans must sort it.
-        is_net_effect = len(self.changes[channel]) == 1 and self._view.sorts_backlogs
+        # A single message is as good as the output of a node.
+        is_net_effect = len(self.changes[channel]) == 1 and self._view.uses_fast_paths
         if is_net_effect or self._view.nodes[channel] not in self._consolidated:
             return changes  # their order follows from the log, unlike the order of a table's changes
         return consolidate(changes)

@@ -23,11 +23,10 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, Merg
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker.operators.protocol import Arrays
 
-# The merge policy for plans of earlier releases, which do not sort backlogs.
-# The stored removals are those of published rows, so no merge would get rid of them.
-_FORMER_POLICY = MergePolicy(max_removed_share=1.0)
 # Each portion reads a page of every run, and a small cache should hold all of these.
-_POLICY = replace(READ_ONCE, large_merge_factor=24)
+_RARE_MERGES = replace(READ_ONCE, large_merge_factor=24)
+# The stored removals are those of published rows, so no merge would get rid of them.
+_USUAL_MERGES = MergePolicy(max_removed_share=1.0)
 _ALL_ROWS = Regions.of_scopes(np.zeros(1, np.int64))
 
 
@@ -45,7 +44,7 @@ class OutputBuffer:
         self._key = None if view.id_key is None else view.nodes[-1].traits.key
         self._names = [ID, SIGN, *columns]
         schema = workspace.schema_of([*KEY_COLUMNS, *columns], view.types)
-        policy = _POLICY if view.sorts_backlogs else _FORMER_POLICY
+        policy = _RARE_MERGES if view.uses_fast_paths else _USUAL_MERGES  # the runs decide where portions end
         self._new_store = partial(Store, workspace, schema, is_by_time=False, policy=policy)
         self._held = self._new_store()
         self._leaving = self._new_store()

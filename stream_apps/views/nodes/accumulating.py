@@ -47,7 +47,7 @@ class AccumulateRunner(SummaryRunner):
         )
         self._can_subtract = node.can_subtract
         hides_partials = not set(node.partials) <= set(node.columns)
-        self._drops_unchanged = isinstance(node, Distinct) or (node.takes_shortcuts and hides_partials)
+        self._drops_unchanged = isinstance(node, Distinct) or (node.uses_fast_paths and hides_partials)
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
         node = self._node

@@ -53,12 +53,11 @@ class FailureIsolator:
         failures: list[Failure],
         limits: StatementLimits,
         *,
-        halves_subqueries: bool = False,
+        splits_failed_subqueries: bool = False,
     ) -> pa.Table:
         """Return the result of the node's statement, and add what is left out to ``failures``.
 
-        With ``halves_subqueries``, a scalar subquery with several rows raises an error too, so that its regions are halved.
-        Halving leaves other work to the next refresh, so a view needs this option to repeat the output of a plan without epochs.
+        With ``splits_failed_subqueries``, a scalar subquery with several rows raises an error too; see `RefreshRequest`.
 
         Raises:
             ExpressionError: the statement fails, and the regions must be halved.
@@ -71,7 +70,7 @@ class FailureIsolator:
                 if isinstance(self._node, Join) and isinstance(error, ExpressionError):
                     return self._join_valid_pairs(self._node, inputs, str(error), failures, limits)
                 has_several_rows = self._node.kind == "subquery" and "More than one row returned" in str(error)
-                if has_several_rows and not halves_subqueries:
+                if has_several_rows and not splits_failed_subqueries:
                     return self._run_on_single_matches(inputs, str(error), failures, limits)
                 if self._node.kind.startswith("whole"):
                     return self._run_on_valid_rows(inputs, failures, limits)

@@ -94,10 +94,9 @@ class DeltaJoinRunner(NodeRunner):
         self._isolator = FailureIsolator(replace(node, inputs=tuple(inputs), select=numbers), types, workspace)
         self._compared = [[*KEY_COLUMNS, *one.columns] for one in inputs]
         self._only_compares_keys = compares_only_keys(node, types)
-        # For each side: whether a change has at most one partner. Such partners need not be counted first, but earlier plans must
-        # count them, because their portions follow from the counts.
+        # For each side: whether a change has at most one partner. Such partners need not be counted first.
         self._has_one_partner = [
-            node.takes_shortcuts and is_unique_in(node.inputs[other], node.accesses[other]) for other in (1, 0)
+            node.uses_fast_paths and is_unique_in(node.inputs[other], node.accesses[other]) for other in (1, 0)
         ]
         self._empty = workspace.find_empty_table(workspace.schema_of(self._output_columns, types))
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)

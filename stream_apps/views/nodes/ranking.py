@@ -54,10 +54,9 @@ class AppendOnlyTopNRunner(SummaryRunner):
         select = {_NUMBER: _NUMBER, IDENTITY: node.select[IDENTITY], **self._ranks}
         self._query = f"SELECT {select_list(select, self._types)} {node.clauses}"
         self._deciding = [ID, *(column for column in values if column in columns_in(self._query))]
-        # Without ties, the stored rows of a few scopes need not be counted first. But earlier plans must count them, because
-        # their portions follow from the counts.
+        # Without ties, the stored rows of a few scopes need not be counted first.
         has_ties = not node.select[IDENTITY].startswith("row_number(")
-        self._max_scope_rows = node.rank_limit if node.takes_shortcuts and not has_ties else np.inf
+        self._max_scope_rows = node.rank_limit if node.uses_fast_paths and not has_ties else np.inf
         # If the positions in a scope differ, these functions all number its rows.
         self._has_plain_ranks = self._access.head == node.rank_limit and all(
             text.startswith(("row_number()", "rank()")) for text in (node.select[IDENTITY], *self._ranks.values())

@@ -356,7 +356,9 @@ class RecomputeRunner(NodeRunner):
         )
 
     def _run_statement(self, inputs: Sequence[pa.Table], limits: StatementLimits, context: RefreshContext) -> pa.Table:
-        return self._isolator.run(inputs, context.failures, limits, halves_subqueries=context.halves_subqueries)
+        return self._isolator.run(
+            inputs, context.failures, limits, splits_failed_subqueries=context.splits_failed_subqueries
+        )
 
     def _note_failure(self, region: Regions, inputs: Sequence[pa.Table], error: Exception) -> Failure:
         return self._isolator.describe(region, inputs, error)

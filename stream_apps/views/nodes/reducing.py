@@ -59,8 +59,7 @@ class ReduceRunner(SummaryRunner):
             if can_fold_spread(node.partials[centre], columns, types)
         ]
         known = {*node.groups, *node.picks, *self._folded, *self._sketches}.union(*spreads)
-        # A node without shortcuts must keep the results of its statement.
-        self._can_fold = node.takes_shortcuts and known.issuperset(self._compared)
+        self._can_fold = node.uses_fast_paths and known.issuperset(self._compared)
         # Without a variance, deployed plans add new doubles to the previous sum. With one, they add that sum last.
         self._late_sums = [
             column

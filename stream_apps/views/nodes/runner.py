@@ -64,7 +64,7 @@ class RefreshContext:
     """What the nodes share during one pass of a refresh."""
 
     is_backlog: bool  # whether nodes postpone the scopes that are expensive in relation to their changes
-    halves_subqueries: bool  # whether to halve the regions of a failing scalar subquery
+    splits_failed_subqueries: bool  # see `RefreshRequest`
     table: StoredTable | None  # the table of the node's partition, for nodes that must read it again
     failures: list[Failure]  # nodes add the rows and groups that they leave out
     can_wait: Callable[[Node], bool]  # whether a node may get more input in this epoch, and no erasure waits for it

@@ -72,7 +72,7 @@ class TopNRunner(RecomputeRunner):
         self._ranked_columns = [ID, *sorted(columns_in(node.top_rank))]
         self._listed_scopes: I64 = np.zeros(0, np.int64)
         copied = {column: column for column in (SCOPE, *node.inputs[0].columns)} | {POSITION: "0", IDENTITY: ID}
-        self._only_filters = node.takes_shortcuts and node.rank_limit > 0 and node.select == copied
+        self._only_filters = node.uses_fast_paths and node.rank_limit > 0 and node.select == copied
 
     def _run_statement(self, inputs: Sequence[pa.Table], limits: StatementLimits, context: RefreshContext) -> pa.Table:
         [rows] = inputs

@@ -75,8 +75,7 @@ class TotalRunner(RecomputeRunner):
     def _add_without_statement(self, changes: pa.Table, old: pa.Table) -> pa.Table | None:
         """Compute the sums of `TotalPlanner` for a few changes; None if a double is null, huge or not finite."""
         node = self._node
-        # A node without shortcuts must keep DuckDB's order of additions.
-        if not node.takes_shortcuts or not self._has_only_sums or len(changes) >= MANY_ROWS:
+        if not node.uses_fast_paths or not self._has_only_sums or len(changes) >= MANY_ROWS:
             return None
         exact = {column: one for column, one in node.partials.items() if column not in node.double_sums}
         new, group_of_change = fold_groups(node.groups, exact, old, changes)

@@ -1,6 +1,6 @@
 """The input of a `Fold`, the node that aggregates events by key and time bucket.
 
-The input consists of single events. Only the released plans that do not sort backlogs get nested rows instead. A nested row is
+The input consists of single events. Only the plans without fast paths get nested rows instead. A nested row is
 one row for the events of a batch that share a key and a period of up to a minute.
 
     (a, 10:00:01, 5), (b, 10:00:02, 7), (a, 10:00:03, 6)    becomes    (a, 10:00, [5, 6]), (b, 10:00, [7])
@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.base.formats.columnar.records import I64
+from fluvial.base.formats.durations import MINUTE_US
 from fluvial.stream_apps.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Fold, Scan
 from fluvial.stream_apps.plan.views.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import (
@@ -43,7 +44,6 @@ EVENT_IDS = "__event_ids"
 WAITING_BYTES = 6 << 20
 # The origin of time_bucket: Monday, 2000-01-03.
 _ORIGIN_US = 946_857_600_000_000
-_MINUTE_US = 60_000_000
 
 
 def floor_times(times: I64, width_us: int) -> I64:
@@ -86,7 +86,7 @@ def open_projection(view: PlannedView, table_name: str) -> Projection:
     if (fold := view.fold_of(table_name)) is not None:
         return open_fold_projection(view, fold)
     fields = set(view.fields_of(table_name))
-    if view.sorts_backlogs:  # in earlier plans, the unread fields count towards the size of a portion
+    if view.uses_fast_paths:  # otherwise, the unread fields count towards the size of a portion
         table = view.tables[table_name]
         scans = (node for node in view.nodes if isinstance(node, Scan) and node.table == table_name)
         # Dead letters name their rows by the keys.
@@ -98,9 +98,9 @@ def open_projection(view: PlannedView, table_name: str) -> Projection:
 def open_fold_projection(view: PlannedView, fold: Fold) -> "FoldProjection":
     """Return the projection for the input of a fold.
 
-    Nesting costs more than it saves, but it decides the order of additions in earlier plans, which therefore keep it.
+    Nesting costs more than it saves, but it decides the order of additions in plans without fast paths.
     """
-    return FoldProjection(view, fold) if fold.sorts_backlogs else NestingProjection(view, fold)
+    return FoldProjection(view, fold) if fold.uses_fast_paths else NestingProjection(view, fold)
 
 
 class FoldProjection(Projection):
@@ -178,7 +178,7 @@ class NestingProjection(FoldProjection):
 
     def __init__(self, view: PlannedView, fold: Fold) -> None:
         super().__init__(view, fold)
-        self._period_us = fold.width_us if fold.width_us < _MINUTE_US else math.gcd(fold.width_us, _MINUTE_US)
+        self._period_us = fold.width_us if fold.width_us < MINUTE_US else math.gcd(fold.width_us, MINUTE_US)
         others = [name for name in self.fields if name not in self._keys]
         if fold.mapping is None:
             arguments = {fold.fields.get(column) for column in fold.arguments}

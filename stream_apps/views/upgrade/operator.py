@@ -86,7 +86,9 @@ class _Runner(ViewRunner):
             super()._compute(refresh, table, report_progress, is_backlog=is_backlog)
             return
         self.input.admit_portion(is_backlog=is_backlog)
-        request = RefreshRequest(is_backlog, table=table, halves_subqueries=True, find_frontiers=self.find_frontiers)
+        request = RefreshRequest(
+            is_backlog, table=table, splits_failed_subqueries=True, find_frontiers=self.find_frontiers
+        )
         computed = self.dataflow.refresh(request)
         refresh.changes = computed.last_changes
         refresh.failures = computed.failures

@@ -109,7 +109,7 @@ class Frontiers:
             frontier, self.cutoffs[node] = followed
         for link in list_links(node, part.types):
             frontier |= self._follow_link(node, link, inputs)
-        if node.takes_shortcuts and node.kind in ("window", "ranking"):
+        if node.uses_fast_paths and node.kind in ("window", "ranking"):
             return {**find_source_bounds(node.inputs[0], frontier, part.types), **frontier}
         return frontier
 

@@ -234,7 +234,7 @@ def run_node(runner: NodeRunner, inputs: Inputs, failures: list[Failure]) -> Row
     """Refresh a node until it has done all work, and yield its changes. It must not need to read its input again."""
     context = RefreshContext(
         is_backlog=False,
-        halves_subqueries=False,
+        splits_failed_subqueries=False,
         table=None,
         failures=failures,
         can_wait=lambda _: False,
