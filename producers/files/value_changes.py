@@ -16,9 +16,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.base.formats.avro.sql_types import DAY_US
 from fluvial.base.formats.columnar.arrow_columns import mask_of, spans_to_arrow
 from fluvial.base.formats.columnar.records import Column, Doubles, Longs, Mask, Spans, is_null
+from fluvial.base.formats.durations import DAY_US
 from fluvial.producers.convert.values import bytes_of, cell_texts, decoded_array, is_text
 from fluvial.producers.convert.written_values import EXACT_DIGITS
 from fluvial.producers.event_topics import EventField

@@ -6,6 +6,7 @@ times within one step compare alike. The planner can then total the events of ea
 
 from math import gcd
 
+from fluvial.base.formats.durations import DAY_US, MINUTE_US
 from fluvial.stream_apps.plan.views.builder import columns_of
 from fluvial.stream_apps.plan.views.nodes import ClockFilter, is_time
 from fluvial.stream_apps.plan.views.syntax import (
@@ -18,14 +19,12 @@ from fluvial.stream_apps.plan.views.syntax import (
     print_expression,
 )
 
-_MINUTE_US = 60_000_000
-_DAY_US = 24 * 60 * _MINUTE_US
 # Time zones differ by multiples of it.
-_QUARTER_HOUR_US = 15 * _MINUTE_US
+_QUARTER_HOUR_US = 15 * MINUTE_US
 _UNIT_US = {
-    "minute": _MINUTE_US,
-    "hour": 60 * _MINUTE_US,
-    **dict.fromkeys(("day", "week", "month", "quarter", "year", "isoyear"), _DAY_US),
+    "minute": MINUTE_US,
+    "hour": 60 * MINUTE_US,
+    **dict.fromkeys(("day", "week", "month", "quarter", "year", "isoyear"), DAY_US),
 }
 _CALENDAR_PARTS = (*_UNIT_US, "yearweek", "dow", "isodow", "dayofweek", "doy", "dayofyear", "dayofmonth", "weekofyear")
 
@@ -33,7 +32,7 @@ _CALENDAR_PARTS = (*_UNIT_US, "yearweek", "dow", "isodow", "dayofweek", "doy", "
 def measure_step(node: ClockFilter) -> int | None:
     """Return the step of a node's bounds in microseconds, from a minute to a day; None if they have no such step."""
     step_us = gcd(*(_find_divisor(bound, node.clock) for bound in _parse_bounds(node)))
-    return step_us if step_us >= _MINUTE_US else None
+    return step_us if step_us >= MINUTE_US else None
 
 
 def compares_calendar_parts(node: ClockFilter) -> bool:
@@ -60,10 +59,10 @@ def _find_divisor(expression: Tree, clock: str) -> int:
     text = print_expression(expression)
     if not columns_of(expression):
         length_us = fetch_value(f"try(epoch_us(({text})::VARCHAR::INTERVAL))")
-        return 1 if length_us is None else gcd(_DAY_US, length_us)
+        return 1 if length_us is None else gcd(DAY_US, length_us)
     [(_, sql_type)] = describe(f"FROM (SELECT NULL::TIMESTAMPTZ AS {clock}) SELECT {text}")
     if sql_type == "DATE":
-        return _DAY_US
+        return DAY_US
     if not is_time(sql_type):
         return 1
     if expression["class"] == "CAST":

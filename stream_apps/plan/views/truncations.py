@@ -7,7 +7,7 @@ serve as the bucket. ``types`` has the SQL type of each column of the nodes.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.formats.durations import DAY_US
 from fluvial.base.results.layout import Bucket
 from fluvial.stream_apps.plan.views.builder import columns_of, measure_interval
 from fluvial.stream_apps.plan.views.nodes import Map, Node, is_time
@@ -25,7 +25,6 @@ from fluvial.stream_apps.plan.views.syntax import (
 # Each period lies within one of the next unit. The empty unit is any part of a day.
 _UNITS = ("", "day", "month", "quarter", "year")
 _PARTS_OF_DAYS = ("millisecond", "second", "minute", "hour")
-_DAY_US = 1000 * DAY_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,4 +88,4 @@ def _find_unit(call: Tree) -> str | None:
     if function != "time_bucket":
         return "" if unit in _PARTS_OF_DAYS else None
     width_us = measure_interval(parse_expression(f"({print_expression(size)})::INTERVAL"))
-    return "" if width_us and _DAY_US % width_us == 0 else None
+    return "" if width_us and DAY_US % width_us == 0 else None

@@ -34,11 +34,11 @@ from fluvial.base.archive.reader import (
 from fluvial.base.archive.storage import Extent
 from fluvial.base.diagnostics import failpoints
 from fluvial.base.formats.columnar.records import I64, Mask, RecordColumns
+from fluvial.base.formats.durations import DAY_MS
 
 FILE_BYTES = 256 << 20
 # The size of the unit that a reader decompresses at once.
 GROUP_BYTES = 32 << 20
-DAY_MS = 86_400_000
 
 
 class ChecksummedFile:

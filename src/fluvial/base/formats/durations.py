@@ -10,6 +10,9 @@ SECOND_MS = 1_000
 MINUTE_MS = 60 * SECOND_MS
 HOUR_MS = 60 * MINUTE_MS
 DAY_MS = 24 * HOUR_MS
+MINUTE_US = 1_000 * MINUTE_MS
+HOUR_US = 1_000 * HOUR_MS
+DAY_US = 1_000 * DAY_MS
 # The expiry of a row that stays, in a table whose other rows expire.
 NEVER_MS = 1 << 62
 

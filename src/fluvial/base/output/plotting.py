@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from fluvial.base.diagnostics.progress import ReportProgress, no_report
 from fluvial.base.formats.columnar.records import F64, I64, Mask
+from fluvial.base.formats.durations import MINUTE_MS
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms
 from fluvial.errors import FluvialError
 
@@ -24,7 +25,6 @@ SIZE_INCHES = (10.0, 4.5)
 DOTS_PER_INCH = 150
 # The line is interrupted where rows are further apart than this number of windows.
 GAP_WINDOWS = 2
-MINUTE_MS = 60_000
 MAX_LEGEND_ENTRIES = 12
 # The palette of Okabe and Ito, which colour-blind people can distinguish as well.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#B2A800")

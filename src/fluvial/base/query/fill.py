@@ -16,9 +16,10 @@ import pyarrow.compute as pc
 
 from fluvial.base.formats.columnar.arrow import UTC_MS
 from fluvial.base.formats.columnar.records import I64
+from fluvial.base.formats.durations import DAY_MS, HOUR_MS
 from fluvial.base.formats.parsing.timestamps import datetime_from_ms, iso_from_ms, ms_from_datetime, parse_duration_ms
 from fluvial.base.query.pages import Page
-from fluvial.base.query.plan import ALL_TIME, DAY_MS, Position, Query, QueryError, QueryTable, TimeRange, key_text
+from fluvial.base.query.plan import ALL_TIME, Position, Query, QueryError, QueryTable, TimeRange, key_text
 from fluvial.base.query.reader import schema_of
 from fluvial.base.query.time_steps import StepWindows, parse_step
 from fluvial.base.query.view_table import ViewQueryTable
@@ -34,7 +35,6 @@ PAGE_WINDOWS = 5_000
 MARGIN_WINDOWS = 16
 # Longer gaps are searched in steps of this length, which one query can read.
 SEARCH_MS = 3_000 * 86_400_000
-_HOUR_MS = 3_600_000
 _MIN_MS, _MAX_MS = ms_from_datetime(ALL_TIME.begin), ms_from_datetime(ALL_TIME.end)
 
 # Returns for the text form of a key the range of times (epoch ms) in which it has rows.
@@ -120,7 +120,7 @@ def seen_in_catalogue(list_series: Callable[[str], pa.Table]) -> SeenRange:
     def seen_range(key: str) -> tuple[int, int]:
         for entry in list_series(key).to_pylist():
             if key_text(entry["key"]) == key and entry["first_seen"] and entry["last_seen"]:
-                return ms_from_datetime(entry["first_seen"]), ms_from_datetime(entry["last_seen"]) + _HOUR_MS
+                return ms_from_datetime(entry["first_seen"]), ms_from_datetime(entry["last_seen"]) + HOUR_MS
         return 0, 0
 
     return seen_range

@@ -36,6 +36,7 @@ from fluvial.base.formats.columnar.columns import doubles, longs, repeat_number
 from fluvial.base.formats.columnar.integers import find_remainders
 from fluvial.base.formats.columnar.records import I64, Column, DoubleLists, Mask, Spans, StringLists
 from fluvial.base.formats.duckdb_connections import connect_duckdb
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.quoting import quote_text
 from fluvial.base.results.expiry import write_expired_condition
 from fluvial.base.results.key_cells import MAX_KEY_BYTES, write_key_cell
@@ -57,7 +58,6 @@ from fluvial.base.results.layout import (
 _PLAIN_TYPES = ("BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "FLOAT", "DOUBLE")
 _ALL_EXACT = pa.scalar(ALL_EXACT, pa.large_string())
 _SPAN_TYPES = frozenset(kind.id for kind in (pa.string(), pa.large_string(), pa.binary()))
-_DAY_MS = 86_400_000
 _threads = threading.local()
 
 
@@ -186,7 +186,7 @@ def _store_plain_values(layout: ViewLayout, name: str, values: pa.Array) -> pa.A
     if values.type != arrow_type(cql_type):
         return None
     if cql_type == "date":
-        return values if _are_between(_list_numbers(values), FIRST_MS // _DAY_MS, LAST_MS // _DAY_MS) else None
+        return values if _are_between(_list_numbers(values), FIRST_MS // DAY_MS, LAST_MS // DAY_MS) else None
     return values if sql_type in _PLAIN_TYPES and cql_type != "text" else None
 
 

@@ -12,6 +12,7 @@ carry a table's horizon from node to node.
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
 
+from fluvial.base.formats.durations import MINUTE_US
 from fluvial.stream_apps.plan.views.builder import columns_of
 from fluvial.stream_apps.plan.views.nodes import Fold, Map, Node, ViewScan, columns_in, is_time
 from fluvial.stream_apps.plan.views.syntax import (
@@ -37,10 +38,9 @@ _ORDERED_ARGUMENTS = {
     **dict.fromkeys(("-", "date_add", "last_day"), (0,)),
     "+": (0, 1),
 }
-_MINUTE_US = 60_000_000
 _SAMPLED_MINUTES = 25 * 60
 # Time zones differ by multiples of it.
-_QUARTER_US = 15 * _MINUTE_US
+_QUARTER_US = 15 * MINUTE_US
 # A bucket begins up to a month before its name, if it is named after its end, and up to a day after it, by a time zone.
 _QUARTERS_BEFORE_NAME = 33 * 24 * 4
 _QUARTERS_AFTER_NAME = _SAMPLED_MINUTES // 15
@@ -51,7 +51,7 @@ _GROWING_DISTANCES = 90
 @lru_cache(4096)
 def find_least_value(expression: str, column: str, sql_type: str, bound: int) -> int | None:
     """Return the least value that a SQL expression has for the times in ``column`` from ``bound`` on."""
-    time = f"greatest({bound}, {bound - bound % _MINUTE_US} + sample * {_MINUTE_US})"
+    time = f"greatest({bound}, {bound - bound % MINUTE_US} + sample * {MINUTE_US})"
     least: int | None = fetch_value(f"min(value) FROM {_sample(expression, column, sql_type, time, _SAMPLED_MINUTES)}")
     return least
 
@@ -59,7 +59,7 @@ def find_least_value(expression: str, column: str, sql_type: str, bound: int) ->
 @lru_cache(4096)
 def find_next_value(expression: str, column: str, sql_type: str, bound: int) -> int | None:
     """Return the first value that is greater than those of all times before a bound."""
-    earlier_time = f"least({bound}, {bound - bound % _MINUTE_US} + (1 - sample) * {_MINUTE_US}) - 1"
+    earlier_time = f"least({bound}, {bound - bound % MINUTE_US} + (1 - sample) * {MINUTE_US}) - 1"
     later_time = f"{bound} + (1.5 ** sample)::BIGINT - 1"
     earlier = _sample(expression, column, sql_type, earlier_time, _SAMPLED_MINUTES)
     later = _sample(expression, column, sql_type, later_time, _GROWING_DISTANCES)

@@ -5,8 +5,8 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import NamedTuple
 
-_MINUTE_US = 60_000_000
-_HOUR_US = 60 * _MINUTE_US
+from fluvial.base.formats.durations import HOUR_US, MINUTE_US
+
 # Arrow counts the nanoseconds in 64 bits.
 _MAX_MICROS = (2**63 - 1) // 1_000
 _MAX_COUNT = 2**31 - 1
@@ -26,9 +26,9 @@ _UNITS = {
     "mon": Interval(months=1),
     "week": Interval(days=7),
     "day": Interval(days=1),
-    "hour": Interval(micros=_HOUR_US),
-    "minute": Interval(micros=_MINUTE_US),
-    "min": Interval(micros=_MINUTE_US),
+    "hour": Interval(micros=HOUR_US),
+    "minute": Interval(micros=MINUTE_US),
+    "min": Interval(micros=MINUTE_US),
     "second": Interval(micros=1_000_000),
     "sec": Interval(micros=1_000_000),
     "millisecond": Interval(micros=1_000),

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
+from fluvial.base.formats.durations import DAY_US
 from fluvial.errors import SchemaError
 
 # The attribute of an Avro field that names its SQL type.
@@ -40,7 +41,6 @@ RECORD_TIME = "$timestamp"
 
 TIMESTAMPTZ = "TIMESTAMP WITH TIME ZONE"
 TIMESTAMPS = ("TIMESTAMP", TIMESTAMPTZ)
-DAY_US = 86_400_000_000
 # The years 1 to 9999, which Python and most other clients can represent.
 _FIRST_DAY = -719_162
 _LAST_DAY = 2_932_896

@@ -19,11 +19,12 @@ from fluvial.base.formats.avro import decode_kernel
 from fluvial.base.formats.avro.decode_program import DecodeProgram
 from fluvial.base.formats.avro.intervals import parse_interval
 from fluvial.base.formats.avro.schema import AvroType, ColumnLayout, without_logical_types
-from fluvial.base.formats.avro.sql_types import DAY_US, SqlType
+from fluvial.base.formats.avro.sql_types import SqlType
 from fluvial.base.formats.avro.uuids import find_uuids
 from fluvial.base.formats.columnar.columns import doubles, longs, read_only, spans_from_strings
 from fluvial.base.formats.columnar.decimals import decimal_words
 from fluvial.base.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, StringLists
+from fluvial.base.formats.durations import DAY_US
 
 _UNITS_NS = {"date": DAY_US * 1_000, "millis": 1_000_000, "micros": 1_000, "nanos": 1}
 # What Avro's resolution rules let each carrier read, besides itself.

@@ -18,10 +18,11 @@ import pyarrow as pa
 from fluvial.base.cassandra import prepare_cached
 from fluvial.base.cassandra.names import protect_name
 from fluvial.base.formats.columnar.records import I64
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.formats.parsing.timestamps import ms_from_datetime
 from fluvial.base.query.cells import RawPage, decoded, time_bound
 from fluvial.base.query.key_ranges import KeyRange
-from fluvial.base.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
+from fluvial.base.query.plan import ALL_TIME, Query, QueryTable
 from fluvial.base.query.table_reader import CqlSelect, KeyRangeReader, read_ahead
 from fluvial.base.query.tables import find_seen_hours
 from fluvial.base.query.view_table import ViewQueryTable

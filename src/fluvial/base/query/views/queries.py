@@ -24,10 +24,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.base.formats.columnar.records import I64, Mask
+from fluvial.base.formats.durations import DAY_MS
 from fluvial.base.query.cells import time_bound
 from fluvial.base.query.key_ranges import ALL_TOKENS, INTEGER_DOMAINS, KeyRange
 from fluvial.base.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS, Page
-from fluvial.base.query.plan import ALL_TIME, DAY_MS, Query
+from fluvial.base.query.plan import ALL_TIME, Query
 from fluvial.base.query.table_reader import PAGE_ROWS, CqlSelect
 from fluvial.base.query.view_table import ViewQueryTable
 from fluvial.base.query.views.ordering import Sort, choose_sort, list_position_columns, scans_table
