@@ -8,6 +8,7 @@ the present revision, and a stage or checkpoint of an earlier revision is outdat
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,11 +17,13 @@ from typing import Any
 from faust.types import TP
 
 from fluvial.base.transport.admin import TopicShape
+from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord
 from fluvial.errors import CheckpointError, StorageUnavailableError
+from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.plan.plans import TopicPlan
 from fluvial.stream_apps.worker.context import WorkerContext
-from fluvial.stream_apps.worker.moved_sources import require_same_sources
 from fluvial.stream_apps.worker.operators.protocol import ignore_progress
 from fluvial.stream_apps.worker.partition_state import PartitionState
 from fluvial.stream_apps.worker.stage import PartitionStage
@@ -111,7 +114,7 @@ class Assignment:
         """Yield the checkpoints of some partitions, and then check those of other topics that were read with them. Blocking."""
         store = self.checkpoints.store
         yield from store.load_in_groups([self.checkpoints.id_of(tp) for tp in tps])
-        require_same_sources(self.context.factory.plans, self.context.factory.deployment, store.list_known_manifests())
+        _require_same_sources(self.context.factory.plans, self.context.factory.deployment, store.list_known_manifests())
         if not self._has_checked_other_tables:
             self._check_other_tables(tps)
             self._has_checked_other_tables = True
@@ -281,3 +284,28 @@ class Assignment:
 
     def _topic_id(self, tp: TP) -> str:
         return self.context.app.topic_ids.get(tp.topic, "")
+
+
+def _require_same_sources(
+    plans: Mapping[str, TopicPlan], deployment: DeploymentRecord, manifests: Mapping[StateId, Manifest]
+) -> None:
+    """Raise a `CheckpointError` if a step has states of its present generation, but only in topics that it does not read.
+
+    Such a view was edited to read other topics, without `fluvial apply`. Each partition only compares the declarations with its
+    own checkpoint. In the new topics, the view would look like a new one, and its rows would mix with the stored ones.
+    """
+    names = {step.name for plan in plans.values() for step in plan.steps}
+    sources = {(step.name, topic) for topic, plan in plans.items() for step in plan.steps}
+    places_by_step = defaultdict(list)
+    for place, manifest in manifests.items():
+        if place.generation != deployment.worker_generation or place.is_seed:
+            continue
+        for name, component in manifest.values["components"].items():
+            if name in names and component.get("generation", place.generation) == deployment.generation(name):
+                places_by_step[name].append(place)
+    for name, places in places_by_step.items():
+        if not any((name, place.topic) in sources for place in places):
+            raise CheckpointError(
+                f"{name} has changed since the last checkpoint of {places[0]}: it no longer reads that topic",
+                hint=APPLY_HINT,
+            )

@@ -9,8 +9,10 @@ from dataclasses import dataclass
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from fluvial.base.diagnostics.metrics import BY_NAME
+from fluvial.base.diagnostics.metrics import ALL
 from support.ports import PORTS
+
+BY_NAME = {metric.name: metric for metric in ALL}
 
 _SUFFIXES = ("_bucket", "_sum", "_count")
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.base.diagnostics.metrics import BY_NAME, MetricSpec
+from fluvial.base.diagnostics.metrics import MetricSpec
+from support.metrics_port import BY_NAME
 
 DOCKER = Path(__file__).parents[3] / "docker"
 RULES = DOCKER / "prometheus" / "rules.yml"

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import IO
 
 from fluvial.base.archive.objects import StoredObject
-from fluvial.base.archive.storage import UNFINISHED_PREFIX
+from fluvial.base.archive.storage import UNFINISHED_PREFIX, sync_path
 
 # Reading so many bytes between two ranges is cheaper than a further system call.
 MAX_GAP_BYTES = 16 << 10
@@ -65,7 +65,7 @@ class DirectoryClient:
             is_created = _publish(unfinished, target)
         finally:
             unfinished.unlink(missing_ok=True)
-        _sync_folder(target.parent)
+        sync_path(target.parent)
         return is_created
 
     def delete(self, path: str) -> None:
@@ -101,12 +101,4 @@ def _make_folder(folder: Path) -> None:
     if not folder.is_dir():
         _make_folder(folder.parent)
         folder.mkdir(exist_ok=True)
-        _sync_folder(folder.parent)
-
-
-def _sync_folder(folder: Path) -> None:
-    handle = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
+        sync_path(folder.parent)

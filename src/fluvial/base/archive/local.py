@@ -24,6 +24,7 @@ from fluvial.base.archive.storage import (
     named_extent,
     partition_path,
     partitions_in,
+    sync_path,
     topics_in,
     unwritable_archive,
 )
@@ -151,10 +152,10 @@ class LocalStorage:
         folder = self._directory / partition_path(topic, partition, date)
         if not folder.is_dir():
             folder.mkdir()
-            _sync(folder.parent)
+            sync_path(folder.parent)
         target = folder / file_name(extent.first, extent.next, extent.crc)
         os.rename(data.name, target)
-        _sync(folder)
+        sync_path(folder)
         return ArchiveFile(self, str(target), extent.first, extent.next, extent.crc, size, date, target)
 
     def replace(self, file: ArchiveFile, data: IO[bytes], topic: str, partition: int, extent: Extent) -> None:
@@ -164,11 +165,11 @@ class LocalStorage:
         """
         mark = file.path.with_name(f"{REPLACED_PREFIX}{file.path.stem}")
         mark.touch()
-        _sync(mark.parent)
+        sync_path(mark.parent)
         self.publish(data, topic, partition, file.date, extent)
         file.path.unlink()
         mark.unlink()
-        _sync(mark.parent)
+        sync_path(mark.parent)
 
     def read_beside(self, file: ArchiveFile, name: str) -> bytes | None:
         """Return the content of another file in the same folder, None if it does not exist."""
@@ -179,18 +180,10 @@ class LocalStorage:
         """Write or replace another file in the same folder, completely or not at all."""
         unfinished = file.path.with_name(f"{UNFINISHED_PREFIX}{name}")
         unfinished.write_bytes(data)
-        _sync(unfinished)
+        sync_path(unfinished)
         os.rename(unfinished, file.path.with_name(name))
-        _sync(file.path.parent)
+        sync_path(file.path.parent)
 
 
 def _marked_file(mark: Path) -> Path:
     return mark.with_name(mark.name.removeprefix(REPLACED_PREFIX) + SUFFIX)
-
-
-def _sync(path: Path) -> None:
-    handle = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)

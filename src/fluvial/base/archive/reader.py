@@ -21,7 +21,7 @@ import pyarrow.parquet as pq
 
 from fluvial.base.archive.cells import RECORD, from_arrow
 from fluvial.base.archive.locations import storage_at
-from fluvial.base.archive.storage import ArchiveError, ArchiveFile, ArchiveStorage, partition_path
+from fluvial.base.archive.storage import ArchiveError, ArchiveFile, ArchiveStorage
 from fluvial.base.formats.columnar.records import RecordColumns, Spans
 from fluvial.base.formats.versions import ARCHIVE_FILE
 
@@ -38,7 +38,6 @@ __all__ = [
     "damaged_file",
     "files_covering",
     "open_file",
-    "partition_folder",
     "read_archive",
     "time_unit_of",
     "verify",
@@ -52,11 +51,6 @@ _PREFIX = "fluvial."
 
 # An archive: its path or URL, or its opened storage.
 Place = str | Path | ArchiveStorage
-
-
-def partition_folder(directory: Path, topic: str, partition: int) -> Path:
-    """Return the folder of a partition's files in a local archive."""
-    return directory / partition_path(topic, partition)
 
 
 def archived_partitions(directory: Place, topic: str) -> list[int]:

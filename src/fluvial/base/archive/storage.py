@@ -8,6 +8,7 @@ A local folder (`local`) and object stores (`objects`) implement the interface. 
 it, and makes it visible with `publish`. A gap is a range of offsets that Kafka had deleted before they were archived.
 """
 
+import os
 import re
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -173,3 +174,12 @@ def unwritable_archive(place: object, error: OSError) -> ArchiveError:
         f"cannot write to {place}: {error.strerror or error}",
         hint="finished files are kept; correct the cause and run it again to continue after them",
     )
+
+
+def sync_path(path: Path) -> None:
+    """Make the content of a local file, or the names in a folder, survive a power failure."""
+    handle = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(handle)
+    finally:
+        os.close(handle)

@@ -184,8 +184,6 @@ _metric("process_open_fds", "gauge", "", ALL_SERVICES, "Open file descriptors, i
 _metric("process_max_fds", "gauge", "", ALL_SERVICES, "Maximum number of open file descriptors.")
 # fmt: on
 
-BY_NAME: dict[str, MetricSpec] = {n.name: n for n in ALL}
-
 
 CollectMetrics = Callable[[], Iterable["MetricFamily"]]
 MEDIA_TYPE = CONTENT_TYPE_LATEST

@@ -21,7 +21,6 @@ from fluvial.base.diagnostics.metrics import render
 from fluvial.base.web.keys import STATUS_PERMISSION
 from fluvial.serving import page as pages
 from fluvial.serving.api.context import Api, CurrentApi, RequestMetrics
-from fluvial.serving.api.declaration_route import declaration_router
 from fluvial.serving.api.openapi import openapi_document, page
 from fluvial.serving.api.parameters import NoParameters
 from fluvial.serving.api.problems import ApiError, response
@@ -104,7 +103,7 @@ def _routes() -> FastAPI:
         redirect_slashes=False,
         license_info={"name": "Apache-2.0", "identifier": "Apache-2.0"},
     )
-    for each in (rows_router, sql_router, tables_router, declaration_router, live_router, router):
+    for each in (rows_router, sql_router, tables_router, live_router, router):
         app.include_router(each)
     return app
 

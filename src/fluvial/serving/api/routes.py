@@ -30,6 +30,7 @@ from fluvial.serving.api.access import KeyCheck, ReadAccess
 from fluvial.serving.api.alerts import AlertList
 from fluvial.serving.api.capacity import run_while_connected
 from fluvial.serving.api.context import REVALIDATED, Api, Caller, CurrentApi
+from fluvial.serving.api.declaration import DeclarationAnswer
 from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format, accepts_gzip, encode_stream, negotiate
 from fluvial.serving.api.key_lookups import look_up
 from fluvial.serving.api.live import LiveEvent, parse_last_event_id, revoked_event
@@ -140,6 +141,13 @@ def describe_for_clients(table: QueryTable) -> dict[str, Any]:
         "order": [{"column": key.column, "is_descending": key.is_descending} for key in table.own_order],
         "window_ms": table.window_ms,
     }
+
+
+@tables_router.get("/v1/declaration", response_model=DeclarationAnswer, summary="Declarations")
+async def declaration(parameters: Annotated[NoParameters, Query()], api: CurrentApi, access: Caller) -> Response:
+    """The SQL of views, how their measures relate, and the graph that connects them with tables and topics."""
+    text = api.declaration.visible_to(access).model_dump_json()
+    return Response(text, media_type="application/json", headers=REVALIDATED)
 
 
 rows_router = APIRouter(responses=PROBLEMS, route_class=ModelRoute)

@@ -17,9 +17,9 @@ from fluvial.base.archive.reader import (
     archived_bounds,
     archived_files,
     archived_partitions,
-    partition_folder,
     read_archive,
 )
+from fluvial.base.archive.storage import partition_path
 from fluvial.base.archive.writer import PartitionWriter
 from fluvial.base.formats.columnar.records import RecordColumns
 from fluvial.base.formats.record_batches import all_headers, parse, readable, walk
@@ -136,13 +136,13 @@ def test_second_writer_continues_after_the_finished_files(tmp_path: Path) -> Non
     second.write(some(4, 7), np.zeros(4, np.bool_))
     second.abandon()
     assert second.next_offset == 7
-    (partition_folder(tmp_path, TOPIC, 3) / ".unfinished-by-one-that-died").write_bytes(b"PAR1")
+    ((tmp_path / partition_path(TOPIC, 3)) / ".unfinished-by-one-that-died").write_bytes(b"PAR1")
     third = PartitionWriter(tmp_path, TOPIC, 3)
     assert third.next_offset == 7
     third.write(some(6, 7), np.zeros(6, np.bool_))
     third.finish_file()
     assert [(f.first, f.next) for f in archived_files(tmp_path, TOPIC, 3)] == [(0, 7), (7, 13)]
-    assert [p.name for p in partition_folder(tmp_path, TOPIC, 3).iterdir() if p.name.startswith(".")] == []
+    assert [p.name for p in (tmp_path / partition_path(TOPIC, 3)).iterdir() if p.name.startswith(".")] == []
     assert [row[0] for row in read(tmp_path)] == [0, 1, 2, 3, 4, *range(7, 13)]
 
 
@@ -156,7 +156,7 @@ def test_unfinished_file_is_removed_from_a_full_disk(tmp_path: Path, monkeypatch
 
     monkeypatch.setattr("fluvial.base.archive.writer.ChecksummedFile.write", full)
     writer.abandon()
-    assert list(partition_folder(tmp_path, TOPIC, 3).iterdir()) == []
+    assert list((tmp_path / partition_path(TOPIC, 3)).iterdir()) == []
     assert writer.next_offset == 0
 
 

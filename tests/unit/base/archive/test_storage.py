@@ -26,10 +26,9 @@ from fluvial.base.archive.reader import (
     archived_bounds,
     archived_files,
     archived_partitions,
-    partition_folder,
     read_archive,
 )
-from fluvial.base.archive.storage import Extent
+from fluvial.base.archive.storage import Extent, partition_path
 from fluvial.base.archive.webhdfs import HdfsClient
 from fluvial.base.archive.writer import PartitionWriter
 from fluvial.base.diagnostics import failpoints
@@ -262,7 +261,7 @@ def test_archive_without_date_folders_is_continued_as_it_is(place: str, tmp_path
         with file.path.open("rb") as data:
             storage.client.create(f"topic={TOPIC}/partition=3/{file.name}", data, {})
     else:
-        folder = partition_folder(Path(place), TOPIC, 3)
+        folder = Path(place) / partition_path(TOPIC, 3)
         folder.mkdir(parents=True)
         file.path.rename(folder / file.name)
     add(begin(place), 12, each_ms=DAY)

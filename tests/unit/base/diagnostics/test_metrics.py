@@ -7,7 +7,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fluvial.base.diagnostics import metrics
-from fluvial.base.diagnostics.metrics import ALL, BY_NAME, MetricSpec
+from fluvial.base.diagnostics.metrics import ALL, MetricSpec
+from support.metrics_port import BY_NAME
 
 UNBOUNDED = {"sensor_id", "sensor", "author", "author_id", "key", "hashtag", "path", "client"}
 

@@ -6,7 +6,7 @@ Without any rule, no sink reads the topic of alerts. So its unwritten records co
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -15,7 +15,9 @@ from cassandra.concurrent import execute_concurrent_with_args
 from fluvial.base.cassandra import prepare_cached
 from fluvial.base.cassandra.names import protect_name
 from fluvial.base.diagnostics import failpoints
-from fluvial.base.formats.avro.schema import DatumReader, load_schema
+from fluvial.base.formats.avro.schema import DatumReader, DatumWriter, load_schema
+from fluvial.base.formats.columnar.columns import spans_from_strings
+from fluvial.base.formats.columnar.strings import joined
 from fluvial.base.formats.parsing.timestamps import bucket_from_ms
 from fluvial.base.formats.row_versions import generation_of, offset_of, version_of
 from fluvial.base.query.plain_rows import plain_table
@@ -23,10 +25,11 @@ from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.base.transport.deployment import DeploymentRecord
 from fluvial.base.transport.erased import read_erased
 from fluvial.base.transport.groups import GroupProgress
+from fluvial.base.transport.publisher import ProducerRecord, open_publisher
 from fluvial.base.transport.ranges import read_range
+from fluvial.base.transport.registry import open_registry
 from fluvial.deployment.changes.stored_rows import KeyspaceReader
 from fluvial.operations.apply.changes import Change
-from fluvial.serving.alerts.publishing import publish_alerts
 from fluvial.serving.alerts.stored import TABLE, list_alert_ranges, read_batches_of_rule
 from fluvial.settings import Settings
 from fluvial.stream_apps.declare.alerts import ALERT, ALERTS_TOPIC, FIRING
@@ -76,7 +79,7 @@ class RemovedAlerts:
         resolutions = [_as_resolved(alert, resolved_at) for alert in alerts if alert["state"] == FIRING]
         # Kafka comes first: an alert that fires in neither place is not looked at again.
         if resolutions and has_alerts_topic(self._settings):
-            asyncio.run(publish_alerts(self._settings, resolutions))
+            asyncio.run(_publish_alerts(self._settings, resolutions))
             failpoints.hit("apply.after-resolutions")
         self._write([*resolutions, *(alert for alert in alerts if alert["state"] != FIRING)])
 
@@ -147,3 +150,19 @@ def _as_resolved(alert: Alert, resolved_at: int) -> Alert:
     version = _compute_version(alert) + 1
     origin = {"generation": generation_of(version), "source_offset": offset_of(version)}
     return {**alert, **origin, "state": "resolved", "resolved_at": resolved_at}
+
+
+async def _publish_alerts(settings: Settings, alerts: Sequence[Mapping[str, Any]]) -> None:
+    """Publish alerts with the record keys that workers use, and wait until Kafka has acknowledged them. Times are epoch ms.
+
+    Raises:
+        PublishError: Kafka did not acknowledge them.
+        FluvialError: the registry does not answer.
+    """
+    schema, topic = load_schema(ALERT), settings.kafka.topic(ALERTS_TOPIC)
+    with open_registry(settings.registry) as registry:
+        writer = DatumWriter(schema, await asyncio.to_thread(registry.schema_id, f"{topic}-value", schema))
+    keys = joined([spans_from_strings([str(alert[name]) for alert in alerts]) for name in ("rule", "key")])
+    records = [ProducerRecord(keys.bytes_at(row), writer.write(dict(alert))) for row, alert in enumerate(alerts)]
+    async with open_publisher(settings.kafka) as publisher:
+        await (await publisher.publish_records(topic, records))
