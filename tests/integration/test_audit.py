@@ -2,14 +2,21 @@
 
 import json
 import os
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from fluvial.base.transport.admin import KafkaAdmin
 from fluvial.cli import main
 from fluvial.settings import Settings
 from support.deployment import BASE, MINUTE, Deployment, deployment, sample_records
+from support.view_deployments import deployed_views
+from support.waiting import until
 
 pytestmark = [
     pytest.mark.integration,
@@ -96,3 +103,36 @@ def test_unreachable_server_or_invalid_option_exits_with_2(
     assert "cannot reach Cassandra" in audit("--recompute", code=2)
     monkeypatch.setenv("FLUVIAL_WORKER__GROUP", "nobody")
     assert "does not exist" in audit(code=2)
+
+
+@pytest.mark.extended
+def test_views_with_lags_are_audited_under_traffic(cluster_settings: Settings, tmp_path: Path) -> None:
+    sql = "CREATE TABLE sales (buyer VARCHAR, event_time TIMESTAMPTZ NOT NULL, item INTEGER) WITH (key = 'buyer');"
+    for number in range(4):
+        select = f"SELECT item, count(*) + {number} AS total FROM sales GROUP BY ALL"
+        sql += f"CREATE MATERIALIZED VIEW items{number} WITH (lag = '15 minutes') AS {select};"
+    is_over = threading.Event()
+    with deployed_views(cluster_settings, tmp_path, sql) as views:
+
+        def sell(*items: int) -> None:
+            views.publish("sales", [{"buyer": "b", "event_time": datetime.now(UTC), "item": item} for item in items])
+
+        def keep_selling() -> None:
+            while not is_over.wait(0.3):
+                sell(0)
+
+        sell(0, 1, 2)
+        views.catch_up()
+        with views.commands.started("run"), ThreadPoolExecutor(1) as pool:
+            selling = pool.submit(keep_selling)
+            try:
+                admin = KafkaAdmin.connect(views.settings.kafka)
+                groups = (views.settings.worker.group, views.settings.sink.group)
+                until(lambda: all(admin.describe_group(group).members for group in groups), 120)
+                sell(3)
+                output = views.commands.run("audit", "--recompute", "--wait", "120", "--format", "json")
+            finally:
+                is_over.set()
+            selling.result()
+    # Only the row of item 0 keeps changing.
+    assert [(view["equal"] >= 3, view["notes"]) for view in json.loads(output.out)["views"]] == [(True, [])] * 4
