@@ -21,7 +21,8 @@ from fluvial.base.formats.durations import HOUR_MS, MINUTE_MS
 from fluvial.settings import Settings
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.nodes.clock_filtering import LOOK_AHEAD_MS
-from fluvial.testing.memory import Deployment, MemoryWorker
+from fluvial.testing.memory import Deployment
+from support.memory_workers import MemoryWorker
 
 DECLARATIONS = """
 CREATE TABLE beats (device BIGINT NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'device', time = 't');

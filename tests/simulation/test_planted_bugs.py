@@ -71,12 +71,17 @@ class UnrepairedSimulation(Simulation):
         super().end_faults()
         self.cassandra.conditions = self.plan.replica_conditions
 
+    async def _stop_all(self) -> None:
+        await super()._stop_all()
+        self.at_one = self.cassandra.views(1)
+
 
 def run_unrepaired(seed: int, consistency: int) -> Simulation:
     plan = replace(draw_plan(seed), faults=(), replica_conditions=ReplicaConditions(lost=0.4), topology="sessions")
     # With many rows, every replica would lack one.
     plan = replace(plan, messages=plan.messages[:4])
-    simulation = simulated(plan, kind=UnrepairedSimulation, consistency=consistency)
+    simulation = simulated(plan, kind=UnrepairedSimulation)
+    simulation.cassandra.required_acks = 1 if consistency == ConsistencyLevel.LOCAL_ONE else 2
     simulation.run()
     assert simulation.stuck is None
     return simulation

@@ -10,7 +10,8 @@ from fluvial.stream_apps.views.runtime.progress import list_progress
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.worker.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
-from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
+from fluvial.testing.memory import PARTITIONS, Deployment
+from support.memory_workers import MemoryWorker
 
 BROKER_TIME_MS = 1_900_000_000_000
 

@@ -22,8 +22,9 @@ from fluvial.stream_apps.plan.views.readable import can_read_output
 from fluvial.stream_apps.plan.views.rounded_columns import find_rounded_columns, has_doubles
 from fluvial.stream_apps.views.messages.result_records import changes_to_records
 from fluvial.stream_apps.views.runtime import schedule
-from fluvial.testing.memory import Deployment, MemoryWorker
+from fluvial.testing.memory import Deployment
 from support.dataflows import PARTITIONS, TABLES, assert_same_rows, compute_rows, open_reference, random_records
+from support.memory_workers import MemoryWorker
 from support.read_outputs import OutputReader
 
 BROKER_TIME_MS = 1_900_000_000_000

@@ -17,7 +17,7 @@ from typing import Any
 from faust.types import TP
 
 from fluvial.base.diagnostics.housekeeping import LastingFailure
-from fluvial.base.transport.app import EARLY_COMMIT_SECONDS, BatchAgent, BatchTopic, Positions, Revoked
+from fluvial.base.transport.app import EARLY_COMMIT_SECONDS, BatchTopic, Positions, Revoked
 from fluvial.base.transport.commit_notes import encode_notes, read_notes
 from fluvial.base.transport.consumer import collect_notes
 from fluvial.base.transport.fetch import FetchedBatch, FinishedPrefix
@@ -102,7 +102,7 @@ class SimulatedApp:
     Attributes:
         flowing: whether batches are fetched and delivered; not during a rebalance.
         frozen: whether the app has failed, so that it commits nothing more.
-        revision: the revision of the deployment, which is reported with each commit.
+        revision: the revision of the deployment.
     """
 
     # A simulated restore takes no time, so no stop interrupts it.
@@ -155,13 +155,13 @@ class SimulatedApp:
         self.advancing_topics: set[str] = set()
         self.wide_partitions: set[tuple[str, int]] = set()
         self.topic_ids: Mapping[str, str] = {}
-        self.drain_seconds = 30.0
+        self.drain_seconds = DRAIN_SECONDS
         self.frozen = False
         self.flowing = False
         self.rebalancing = False
         self.generation = 0
+        self._must_rejoin = False
         self.revision = 0
-        self._switch_topics: Callable[[], None] | None = None
         self._running_tasks: list[asyncio.Task[None]] = []
         self.assigned: tuple[TP, ...] = ()
         self.paused: set[TP] = set()
@@ -209,26 +209,6 @@ class SimulatedApp:
 
     def task(self, function: Callable[[], Awaitable[None]]) -> None:
         self._tasks.append(function)
-
-    async def resubscribe(
-        self, topics: Sequence[BatchTopic], agent: BatchAgent, on_drained: Callable[[], None] = lambda: None
-    ) -> None:
-        """Switch to other topics at the next rebalance, and wait for that. ``agent`` consumes the new topics."""
-        has_switched = asyncio.Event()
-
-        def switch() -> None:
-            self._topics = tuple(topic.name for topic in topics)
-            for topic in self._topics:
-                if topic not in dict(self._agents):
-                    self._agents.append((topic, agent))
-                    self._running_tasks.append(asyncio.create_task(self._agent(topic, agent)))
-                    self._kafka.listen(topic, self._process, self.wake)
-            self._switch_topics = None
-            on_drained()
-            has_switched.set()
-
-        self._switch_topics = switch
-        await has_switched.wait()
 
     async def commit(self) -> None:
         if self.flowing and not self.frozen:
@@ -279,8 +259,6 @@ class SimulatedApp:
     async def _run_generation(self) -> None:
         """Join the group, process one generation and revoke all partitions."""
         self.rebalancing = True
-        if self._switch_topics is not None:
-            self._switch_topics()
         await asyncio.sleep(self._kafka.latency())
         previous = self.generation
         self.generation, self.assigned = await self._group.join(self._member_id, self._instance_id, self._topics)
@@ -324,7 +302,7 @@ class SimulatedApp:
         while True:
             await asyncio.sleep(HEARTBEAT_SECONDS)
             try:
-                if self._group.heartbeat(self._member_id, self.generation) or self._switch_topics is not None:
+                if self._group.heartbeat(self._member_id, self.generation) or self._must_rejoin:
                     return
             except FencedError as e:
                 await self.fail_stop(e)
@@ -416,20 +394,16 @@ class SimulatedApp:
             await self.commit()
 
     async def _commit(self) -> None:
-        offsets = {tp: prefix.committable for tp, prefix in self.prefixes.items()}
-        revisions = dict.fromkeys(offsets, self.revision)
-        notes = {tp: encode_notes(collect_notes(self, tp), MAX_METADATA_BYTES) for tp in offsets}
-        descriptions = {}
-        if self.describe_commit is not None and self._group.descriptions is not None:
-            descriptions = {tp: self.describe_commit(tp, MAX_METADATA_BYTES - len(notes[tp])) for tp in offsets}
-        generation = self.generation
+        store = self._prepare_commit()
         await asyncio.sleep(self._kafka.latency())
         with contextlib.suppress(NotAMemberError):
-            self._group.commit(self._member_id, generation, offsets)
-            self._group.revisions |= revisions
-            self._group.notes |= notes
-            if self._group.descriptions is not None:
-                self._group.descriptions |= descriptions
+            store()
+
+    def _prepare_commit(self) -> Callable[[], None]:
+        """Return what the group does when a commit of the present offsets arrives."""
+        offsets = {tp: prefix.committable for tp, prefix in self.prefixes.items()}
+        notes = {tp: encode_notes(collect_notes(self, tp), MAX_METADATA_BYTES) for tp in offsets}
+        return partial(self._group.commit, self._member_id, self.generation, offsets, notes)
 
     # --- agents and timers
 

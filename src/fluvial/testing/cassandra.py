@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any, Literal
 from uuid import UUID
 
-from cassandra import ConsistencyLevel, OperationTimedOut, Unavailable, WriteTimeout, WriteType
+from cassandra import OperationTimedOut, Unavailable, WriteTimeout, WriteType
 from cassandra.policies import HostDistance
 
 from fluvial.base.formats.avro.sql_values import decode_integer
@@ -94,19 +94,14 @@ class SimulatedCassandra:
     """A cluster of three nodes with replication factor 3."""
 
     def __init__(
-        self,
-        loop: VirtualLoop,
-        rng: random.Random,
-        conditions: ReplicaConditions,
-        tables: Sequence[TableSpec],
-        consistency: int,
+        self, loop: VirtualLoop, rng: random.Random, conditions: ReplicaConditions, tables: Sequence[TableSpec]
     ) -> None:
         self.loop = loop
         self.rng = rng
         self.conditions = conditions
         self.tables = {t.name: t for t in tables}
         self.replicas = [Replica(f"node{i}") for i in (1, 2, 3)]
-        self.required_acks = 1 if consistency in (ConsistencyLevel.ONE, ConsistencyLevel.LOCAL_ONE) else 2
+        self.required_acks = 2  # a quorum
         self._hot: dict[bytes, bool] = {}
         self.statements: dict[bytes, _Statement] = {}
 
@@ -144,8 +139,7 @@ class SimulatedCassandra:
         if sum(r.up for r in self.replicas) < self.required_acks:
             respond(Unavailable("simulated", required_replicas=self.required_acks, alive_replicas=0))
             return
-        now = self.loop.time()
-        rows = [(table, key, _cells(cells, now)) for table, key, cells in self._rows(body)]
+        rows = self._rows(body)
         self.loop.call_later(
             1.5, respond, WriteTimeout("simulated", write_type=WriteType.UNLOGGED_BATCH), context=NO_PROCESS
         )
@@ -177,7 +171,7 @@ class SimulatedCassandra:
     def _latency(self) -> float:
         return self.rng.uniform(*self.conditions.latency)
 
-    def _rows(self, body: bytes) -> list[tuple[str, Key, tuple[dict[str, bytes | None], int, int | None]]]:
+    def _rows(self, body: bytes) -> list[tuple[str, Key, RowCells]]:
         """Decode the rows of a BATCH message."""
         rows, at = [], 0
         while at < len(body):
@@ -196,15 +190,14 @@ class SimulatedCassandra:
                 at += max(n, 0)
             timestamp = values.pop(0 if statement.kind == "delete" else len(names))
             # Sinks leave nulls unset.
-            columns: dict[str, bytes | None] = {
-                name: value for name, value in zip(names, values, strict=False) if value is not None
-            }
+            columns = {name: value for name, value in zip(names, values, strict=False) if value is not None}
             written = int.from_bytes(timestamp or b"", "big", signed=True)
             ttl = int.from_bytes(values[-1] or b"", "big") if statement.kind == "expiring insert" else None
-            key = tuple(columns[name] or b"" for name in (*table.partition_key, *dict(table.clustering)))
+            key = tuple(columns[name] for name in (*table.partition_key, *dict(table.clustering)))
             if statement.kind == "delete":
                 columns = {TOMBSTONE: b""}
-            rows.append((table.name, key, (columns, written, ttl)))
+            expires = None if ttl is None else self.loop.time() + ttl
+            rows.append((table.name, key, {name: Cell(written, value, expires) for name, value in columns.items()}))
         return rows
 
     # --- reading
@@ -361,9 +354,3 @@ def _live_cells(cells: RowCells, now: float) -> RowCells:
         for name, cell in cells.items()
         if not cell.is_null and cell.written > deleted_at and (cell.expires is None or cell.expires > now)
     }
-
-
-def _cells(row: tuple[dict[str, bytes | None], int, int | None], now: float) -> RowCells:
-    columns, written, ttl = row
-    expires = None if ttl is None else now + ttl
-    return {name: Cell(written, value or b"", expires, is_null=value is None) for name, value in columns.items()}

@@ -271,12 +271,8 @@ class Group:
     partitions: dict[str, int]
     members: dict[str, _Member] = field(default_factory=dict)
     committed: dict[TP, int] = field(default_factory=dict)
-    #: The revisions of the deployment that were committed with the offsets.
-    revisions: dict[TP, int] = field(default_factory=dict)
     #: The encoded notes that were committed with the offsets, such as why a partition is paused.
     notes: dict[TP, str] = field(default_factory=dict)
-    #: The rest of the commits' metadata. Members only commit it if this is not None, because few runs need it.
-    descriptions: dict[TP, str] | None = None
     generation: int = 0
     rebalancing_since: float | None = None
     fenced: set[str] = field(default_factory=set)
@@ -329,14 +325,15 @@ class Group:
         member.last_heartbeat = self.loop.time()
         return self.rebalancing_since is not None
 
-    def commit(self, name: str, generation: int, offsets: dict[TP, int]) -> None:
-        """Store committed offsets.
+    def commit(self, name: str, generation: int, offsets: dict[TP, int], notes: dict[TP, str]) -> None:
+        """Store committed offsets and their notes.
 
         Raises:
             NotAMemberError: the process is no longer a member of this generation.
         """
         self._current_member(name, generation)
         self.committed |= offsets
+        self.notes |= notes
 
     def leave(self, name: str) -> None:
         """Remove a member and start a rebalance."""

@@ -220,10 +220,6 @@ class MemoryWorker:
         self._alerts: dict[tuple[str, str, datetime], dict[str, Any]] = {}
         self._invalid: list[tuple[int, InvalidEvent]] = []
 
-    def publish_events(self, topic: str, events: Sequence[Event]) -> None:
-        """Append events to a topic, with its record key."""
-        self.publish_records(topic, self._deployment.encode_events(topic, events))
-
     def publish_records(self, topic: str, events: Sequence[EncodedEvent]) -> None:
         """Append encoded events to a topic."""
         partitions = partition_for(spans_from_strings([event.key for event in events]), self._partitions).tolist()

@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any, Literal
 from unittest import mock
 
-from cassandra import ConsistencyLevel
 from faust.types import TP
 
 from fluvial.base.diagnostics import failpoints
@@ -33,7 +32,6 @@ from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.declare.alerts import ALERTS_TOPIC
-from fluvial.stream_apps.plan.cql_types import cql_type
 from fluvial.stream_apps.plan.results import ResultTable, TableSpec
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker.app import Worker, WorkerServices
@@ -183,8 +181,16 @@ def _outage_with_sink_faults(rng: random.Random, duration: float) -> list[Fault]
     return faults
 
 
+def _find_cql_type(avro: Any) -> str:
+    """Return the CQL type of a field of alerts."""
+    if isinstance(avro, list):
+        return _find_cql_type(next(branch for branch in avro if branch != "null"))
+    name = avro if isinstance(avro, str) else avro["logicalType"]
+    return {"string": "text", "int": "int", "long": "bigint", "double": "double", "timestamp-millis": "timestamp"}[name]
+
+
 def _alerts_table(schema: Mapping[str, Any]) -> TableSpec:
-    columns = {field["name"]: cql_type(field["type"]) for field in schema["fields"]} | {"day": "date"}
+    columns = {field["name"]: _find_cql_type(field["type"]) for field in schema["fields"]} | {"day": "date"}
     clustering = tuple((name, "asc") for name in ALERTS_TABLE.clustering)
     return TableSpec(ALERTS_TABLE.name, columns, ALERTS_TABLE.partition_key, clustering)
 
@@ -200,7 +206,6 @@ class Service:
     should_run: bool = True
     started: int = 0
     restart_seconds: float = 2.0
-    supervisor: "asyncio.Task[None] | None" = None
 
     def stop(self) -> None:
         """Stop the service gracefully, for good."""
@@ -212,6 +217,8 @@ class Service:
 class Simulation:
     """The run of a plan: ``messages`` are sent to ``topic``, whose time begins at ``start_ms``."""
 
+    group_class = Group
+
     def __init__(
         self,
         plan: Plan,
@@ -221,13 +228,9 @@ class Simulation:
         *,
         start_ms: int,
         trace: Trace | None = None,
-        consistency: int = ConsistencyLevel.LOCAL_QUORUM,
         other_topics: Sequence[str] = (),
     ) -> None:
-        """Prepare the servers; ``consistency`` is the level of the sinks' writes.
-
-        ``other_topics`` get the messages that name them.
-        """
+        """Prepare the servers. ``other_topics`` get the messages that name them."""
         self.topics = (topic, *other_topics)
         self.plan, self.deployment = plan, deployment
         self.topic, self.messages = topic, messages
@@ -246,7 +249,7 @@ class Simulation:
         if ALERTS_TOPIC in deployment.schemas:
             self.written[ALERTS_TOPIC] = ALERTS_TARGET
             tables.append(_alerts_table(deployment.schemas[ALERTS_TOPIC]))
-        self.cassandra = SimulatedCassandra(self.loop, self.rng, plan.replica_conditions, tables, consistency)
+        self.cassandra = SimulatedCassandra(self.loop, self.rng, plan.replica_conditions, tables)
         self.fetching = FetchConditions(plan.fetch_wait, plan.max_fetch_records)
         self.watch = VersionWatch(self.cassandra)
         self.services: list[Service] = []
@@ -257,8 +260,7 @@ class Simulation:
         self.acknowledged: list[Message] = []
         self.unexpected_exits: list[str] = []
         self.stuck: str | None = None
-        #: Final contents of the tables: read at ONE, read at QUORUM, and on each replica after a repair.
-        self.at_one: Views = {}
+        #: Final contents of the tables: read at QUORUM, and on each replica after a repair.
         self.at_quorum: Views = {}
         self.repaired: Views = {}
         self._workers: list[tuple[Process, Worker]] = []
@@ -268,7 +270,9 @@ class Simulation:
     def group(self, name: str) -> Group:
         """Return a consumer group, which is created on first use."""
         if name not in self._groups:
-            self._groups[name] = Group(self.loop, self.rng, {t: len(logs) for t, logs in self.kafka.topics.items()})
+            self._groups[name] = self.group_class(
+                self.loop, self.rng, {t: len(logs) for t, logs in self.kafka.topics.items()}
+            )
             self._groups[name].start()
         return self._groups[name]
 
@@ -312,7 +316,7 @@ class Simulation:
         await self._wait_until_processed()
         reading.cancel()
         await self._stop_all()
-        self.at_one, self.at_quorum = self.cassandra.views(1), self.cassandra.views(2)
+        self.at_quorum = self.cassandra.views(2)
         self.cassandra.repair()
         self.repaired = self.cassandra.views(1)
 
@@ -431,7 +435,7 @@ class Simulation:
     def _start(self, name: str, kind: str) -> Service:
         service = Service(name, kind)
         self.services.append(service)
-        service.supervisor = self.loop.create_task(self._supervise(service), context=NO_PROCESS.copy())
+        self.loop.create_task(self._supervise(service), context=NO_PROCESS.copy())
         return service
 
     async def _supervise(self, service: Service) -> None:

@@ -10,23 +10,26 @@ import importlib
 import pkgutil
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
 import pytest
-from cassandra import ConsistencyLevel
 from faust.types import TP
 
 import fluvial
 from fluvial.base.formats.division import Division
+from fluvial.base.transport.app import BatchAgent, BatchTopic
+from fluvial.base.transport.commit_notes import encode_notes
 from fluvial.base.transport.connection import accepts_connections
+from fluvial.base.transport.consumer import collect_notes
 from fluvial.base.transport.deployment import decode_deployment, deployment_topic
 from fluvial.base.transport.gaps import MissingOffsetsError
+from fluvial.base.transport.groups import MAX_METADATA_BYTES
 from fluvial.deployment.changes import ChangeError
 from fluvial.deployment.changes.services import left_out, left_out_by_workers
 from fluvial.deployment.provision.deployment import provision
@@ -51,7 +54,7 @@ from fluvial.stream_apps.views.deployment.table_reader import _run_to_end
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.testing.app import SimulatedApp
 from fluvial.testing.cassandra import ReplicaConditions
-from fluvial.testing.kafka import NetworkConditions, SimulatedPublisher
+from fluvial.testing.kafka import Group, NetworkConditions, SimulatedPublisher
 from fluvial.testing.loop import NO_PROCESS, Process, Trace, current_process
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import (
@@ -91,9 +94,64 @@ class DeployedApp(SimulatedApp):
         super().__init__(current_process(), *arguments, topics=topics, **options)
         self.batch_topics = topics
         self.batch_topic_names = [topic.name for topic in topics]
+        self._switch_topics = None
 
     async def stop(self) -> None:
         self.stopping.set()
+
+    async def resubscribe(
+        self, topics: Sequence[BatchTopic], agent: BatchAgent, on_drained: Callable[[], None] = lambda: None
+    ) -> None:
+        """Switch to other topics at the next rebalance, and wait for that. ``agent`` consumes the new topics."""
+        has_switched = asyncio.Event()
+
+        def switch() -> None:
+            self._topics = tuple(topic.name for topic in topics)
+            for topic in self._topics:
+                if topic not in dict(self._agents):
+                    self._agents.append((topic, agent))
+                    self._running_tasks.append(asyncio.create_task(self._agent(topic, agent)))
+                    self._kafka.listen(topic, self._process, self.wake)
+            self._must_rejoin = False
+            on_drained()
+            has_switched.set()
+
+        self._switch_topics = switch
+        self._must_rejoin = True
+        await has_switched.wait()
+
+    async def _run_generation(self) -> None:
+        self.rebalancing = True
+        if self._must_rejoin:
+            self._switch_topics()
+        await super()._run_generation()
+
+    def _prepare_commit(self) -> Callable[[], None]:
+        """Also commit the revision, and the positions of the views if the group keeps them."""
+        store_offsets = super()._prepare_commit()
+        group = self._group
+        revisions = dict.fromkeys(self.prefixes, self.revision)
+        descriptions = {}
+        if self.describe_commit is not None and group.descriptions is not None:
+            notes = {tp: encode_notes(collect_notes(self, tp), MAX_METADATA_BYTES) for tp in self.prefixes}
+            descriptions = {tp: self.describe_commit(tp, MAX_METADATA_BYTES - len(notes[tp])) for tp in notes}
+
+        def store() -> None:
+            store_offsets()
+            group.revisions |= revisions
+            if group.descriptions is not None:
+                group.descriptions |= descriptions
+
+        return store
+
+
+@dataclass(slots=True)
+class DeployedGroup(Group):
+    """Adds the metadata of the commits that commands read."""
+
+    revisions: dict[TP, int] = field(default_factory=dict)
+    #: The positions of the views. Members only commit them if this is not None, because few runs need them.
+    descriptions: dict[TP, str] | None = None
 
 
 class SimulatedDeployment(Simulation):
@@ -103,6 +161,7 @@ class SimulatedDeployment(Simulation):
     parallelism: int | None = None
     #: Whether `fluvial apply` then adds routers. If not, all steps run in division 0, which has races only with several tasks.
     gets_routers = False
+    group_class = DeployedGroup
 
     def __init__(self, plan: Plan, catalog: Catalog, topic: str, trace: Trace, **options: Any) -> None:
         super().__init__(plan, Deployment(catalog), topic, (), trace=trace, **options)
@@ -116,7 +175,7 @@ class SimulatedDeployment(Simulation):
         )
         self.brokers = kafka_clients.Brokers(self.kafka, self.group, (WORKERS_GROUP, SINKS_GROUP))
         self.registry = kafka_clients.SimulatedRegistry()
-        self.cassandra = CqlCassandra(self.loop, self.rng, ReplicaConditions(), (), ConsistencyLevel.LOCAL_QUORUM)
+        self.cassandra = CqlCassandra(self.loop, self.rng, ReplicaConditions(), ())
         self.stored_views = StoredViews(self.cassandra)
         with self._simulated_clients():
             if self.parallelism:

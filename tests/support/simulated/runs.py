@@ -7,8 +7,6 @@ from dataclasses import dataclass, fields
 from hashlib import blake2b
 from typing import Any
 
-from cassandra import ConsistencyLevel
-
 from fluvial.base.formats.durations import DAY_MS
 from fluvial.testing import simulation
 from fluvial.testing.loop import Trace
@@ -85,12 +83,7 @@ def _messages(rng: random.Random, duration: float) -> list[DeviceMessage]:
     return messages
 
 
-def simulated(
-    plan: Plan,
-    trace: Trace | None = None,
-    kind: type[Simulation] = Simulation,
-    consistency: int = ConsistencyLevel.LOCAL_QUORUM,
-) -> Simulation:
+def simulated(plan: Plan, trace: Trace | None = None, kind: type[Simulation] = Simulation) -> Simulation:
     """Return the simulation of a plan, which has not run yet."""
     d = deployment(plan.topology)
     write = d.writer(SOURCE).write
@@ -101,7 +94,6 @@ def simulated(
         [Message(m.at, m.event["device"].encode(), m.garbage or write(m.event), m.copies) for m in plan.messages],
         start_ms=START_MS,
         trace=trace,
-        consistency=consistency,
     )
 
 

@@ -22,10 +22,11 @@ from fluvial.stream_apps.views.messages.marks import AlertMark, ErasureMark
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.stream_apps.worker.operators.protocol import EncodedRecords
 from fluvial.testing import run
-from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
+from fluvial.testing.memory import PARTITIONS, Deployment
 from support.checkpoint_owners import HERE, Kafka, Owner
 from support.epoch_cluster import Cluster
 from support.markdown import find_file, tutorial_views
+from support.memory_workers import MemoryWorker
 
 PAGE = Path(__file__).parents[4] / "docs" / "results.md"
 TABLE = "CREATE TABLE tanks (id INT PRIMARY KEY, site VARCHAR, level INT, day DATE);"

@@ -12,8 +12,8 @@ from fluvial.stream_apps.plan.views.nodes import Recompute
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing import At, run
 from fluvial.testing.memory import Deployment
-from fluvial.testing.timeline import TimelineWorker
 from support.dataflows import list_node_stores, plan
+from support.memory_workers import TimelineWorker
 from support.sketches import assert_near_count, assert_near_quantile
 
 pytestmark = pytest.mark.slow

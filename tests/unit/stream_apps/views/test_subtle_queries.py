@@ -7,7 +7,8 @@ from fluvial import Declaration
 from fluvial.deployment.changes.views.plan_versions import advise_rebuild
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.testing import run
-from fluvial.testing.memory import Deployment, MemoryWorker
+from fluvial.testing.memory import Deployment
+from support.memory_workers import MemoryWorker
 from support.released_plans import in_version
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,8 @@ from fluvial.base.transport.publisher import ProducerRecord
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, arrays_of
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.views.messages.marks import ERASURE_HEADER, ErasureMark, mark_record
-from fluvial.testing.memory import Deployment, MemoryWorker
+from fluvial.testing.memory import Deployment
+from support.memory_workers import MemoryWorker
 
 ERASED = "erased-person"
 NOON_MS = 1_711_800_000_000

@@ -10,9 +10,9 @@ import pytest
 from fluvial.operations.audit.views.reference import compare_rows
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import Deployment
-from fluvial.testing.timeline import TimelineWorker
 from support.compact_views import LAST_HOUR, START, VIEWS, Shops, list_statements, plan_catalog
 from support.dataflows import list_node_stores
+from support.memory_workers import TimelineWorker
 from support.view_runs import split_groups
 
 DIGESTS = Path(__file__).parent / "compact_digests.txt"

@@ -13,8 +13,9 @@ from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.views import nodes
 from fluvial.stream_apps.views.nodes import top_n
 from fluvial.stream_apps.views.storage import block_reader, page_writer, runs, segments
-from fluvial.testing.memory import Deployment, MemoryWorker
+from fluvial.testing.memory import Deployment
 from support.file_reads import count_reads, count_reads_by_file, open_directory, upload_state
+from support.memory_workers import MemoryWorker
 
 pytestmark = pytest.mark.slow
 
