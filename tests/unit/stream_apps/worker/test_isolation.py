@@ -179,7 +179,8 @@ async def test_a_paused_view_whose_records_are_deleted_asks_for_a_rebuild(partit
     partition.log_start = 1
     partition.before_roots = mock.Mock(side_effect=MemoryError)
     await partition.sell()
-    await partition.run_until(partition.list_suspended)  # an earlier snapshot would not need the deleted record
+    # Listing the paused views takes a snapshot. A view that still runs then would not need the deleted record any more.
+    await partition.run_until(lambda: partition.list_suspended() == {"roots", "reader"})
     await partition.run_until(lambda: "apply --rebuild" in partition.list_paused().get("roots", ""))
     await partition.sell()
 
