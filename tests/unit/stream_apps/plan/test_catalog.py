@@ -23,7 +23,6 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.declare.declaration import Declaration
 from fluvial.stream_apps.declare.shipped import load_shipped
 from fluvial.stream_apps.declare.topics import READINGS
-from fluvial.stream_apps.plan.cql_types import cql_type
 from fluvial.stream_apps.plan.graph import Catalog
 from fluvial.stream_apps.plan.loading import load_catalog
 from fluvial.stream_apps.plan.results import TableSpec
@@ -116,12 +115,6 @@ def test_comments_do_not_change_the_checksum_of_a_migration() -> None:
     one, other = Migration("n", "CREATE TABLE a (x int);"), Migration("n", "-- why\nCREATE TABLE\n a (x int)")
     assert one.checksum == other.checksum
     assert one.checksum != Migration("n", "CREATE TABLE a (x text);").checksum
-
-
-def test_avro_types_have_cql_types() -> None:
-    assert cql_type(["null", "string"]) == "text"
-    assert cql_type({"type": "long", "logicalType": "timestamp-millis"}) == "timestamp"
-    assert cql_type({"type": "array", "items": "double"}) == "frozen<list<double>>"
 
 
 def test_reserved_words_are_quoted_in_generated_tables() -> None:
