@@ -392,7 +392,8 @@ def _copy_to_temporary_file(source: Content | IO[bytes], path: Path) -> _Tempora
     try:
         copy = _TemporaryFile()
         with copy.path.open("wb") as target:
-            shutil.copyfileobj(source, target)
+            while block := source.read(1 << 20):
+                target.write(block)
     except OSError as error:
         raise ImportFileError(
             f"{path} cannot be copied to a temporary file: {error}", hint="set TMPDIR to a directory with enough space"
