@@ -1,6 +1,6 @@
 """Describes the topic that a producer writes to: its Avro schema, its fields, its record key and its identity.
 
-An event topic is the Kafka topic of a SQL table, or a topic whose events have an Avro schema of their own. Imports, the gateway
+An "event topic" is the Kafka topic of a SQL table, or a topic whose events have an Avro schema of their own. Imports, the gateway
 and the copier convert their input to its `EventField` list. In parameters and options, ``event`` is the full name of an Avro
 schema, such as fluvial.iot.SensorReading.
 """

@@ -1,12 +1,10 @@
 """The sink: a Faust app that writes every row of its topics to Cassandra and then acknowledges it.
 
-Workers publish the rows of each view to a result topic. The sink fetches these records, decodes them, and writes or deletes their
-rows: with CQL, or for a backlog by streaming an SSTable to the replicas (a bulk load). It also adds each new key (a series) to
-the catalogue of series, the Cassandra table that lists the keys of all views. Bad records go to a dead-letter topic. If there are
-too many of them (a bad range), their partition is paused.
+It decodes the records of result topics, and writes or deletes their rows, with CQL or in a bulk load. It also adds each new key
+to the catalogue of series. Bad records become dead letters, and a bad range pauses its partition.
 
-In this file, a lane is an asyncio task that writes some fetched batches of one topic. It is unrelated to a worker's lanes. A
-slice is the share of a lane's records that is decoded at a time. The watchdog stops a service whose topics make no progress.
+In this file, a "lane" is an asyncio task that writes some fetched batches of one topic. It is unrelated to a worker's lanes. A
+"slice" is the share of a lane's records that is decoded at a time. The "watchdog" stops a service whose topics make no progress.
 """
 
 import asyncio
@@ -149,10 +147,10 @@ class Sink:
     ) -> None:
         """Check the tables and prepare their statements. `close` closes the session. Blocking.
 
-        A gap is a range of offsets that the sink needs, but that Kafka no longer has. ``from_available`` has the gaps that the
-        operator has accepted, and ``on_skipped`` is awaited for each of them. ``is_settled`` says whether `fluvial apply` has
-        already dealt with a gap. A Faust app needs a topic, so while ``topics`` is empty, the sink reads ``idle_topic`` and
-        ignores its records. ``limits`` must be the limits by which `SinkTopic.dead_letters` detects a bad range.
+        ``from_available`` has the gaps that the operator has accepted, and ``on_skipped`` is awaited for each of them.
+        ``is_settled`` says whether `fluvial apply` has already dealt with a gap. A Faust app needs a topic, so while ``topics``
+        is empty, the sink reads ``idle_topic`` and ignores its records. ``limits`` must be the limits by which
+        `SinkTopic.dead_letters` detects a bad range.
 
         Raises:
             SinkError: a table is missing, differs from its declaration, has other columns than its rows, or keeps them for too

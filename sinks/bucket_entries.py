@@ -1,8 +1,7 @@
 """Computes, formats and remembers the entries that a sink adds to a view's index of buckets.
 
-A bucket is a day, month or year in the partition key of a view's Cassandra table. The index lets readers skip empty buckets. Keys
-are hashed into `GROUPS` groups, and an entry says that some key of a group has had rows in a bucket. `SeriesCatalogue` stores the
-entries as rows of the catalogue of series, the Cassandra table that lists the keys of views.
+The index lets readers skip empty buckets. Keys are hashed into `GROUPS` groups, and an "entry" says that some key of a group has
+had rows in a bucket. `SeriesCatalogue` stores the entries as rows of the catalogue of series.
 
 An entry is one int64 here: the bucket in days since 1970, times `GROUPS`, plus the group.
 """

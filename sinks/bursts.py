@@ -1,11 +1,12 @@
-"""Sends many CQL batches at once (a burst) for the sink's writer, on the Cassandra driver's connections but without its futures.
+"""Sends many CQL batches at once for the sink's writer, on the Cassandra driver's connections but without its futures.
 
 For each request, the driver creates a future and a timer, wakes its I/O thread twice, computes two checksums and makes a system
 call. That takes as long as Cassandra needs for ten rows. Anything unusual is left to the driver: a node without a usable
 connection, a statement that the node has forgotten, and all retries. tests/contract/test_driver_internals.py verifies the
 internals of the driver that this module relies on.
 
-As in Cassandra's native protocol, a frame is one message, and a stream is the id that matches a response to its request.
+A "burst" is the batches of one call. "Frame", "segment" and "stream" have their meanings in Cassandra's native protocol: a
+message, a group of messages with a checksum, and the id that matches a response to its request.
 """
 
 import asyncio

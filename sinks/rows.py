@@ -1,9 +1,9 @@
 """Turns the decoded columns of result records into CQL batches for the sink: selects rows, encodes them, and groups them.
 
-`row_batches` is the entry. It drops expired and superseded rows, and gives the others a write timestamp and a time to live. A
-cell is one value in the encoding of Cassandra's native protocol. `Spans` are byte strings, stored as starts and lengths in one
-buffer. Compiled loops encode the cells of a column as such spans, and group equal keys, so there is no Python object per cell. A
-parameter ``rows`` that is an array has the indexes of the chosen rows in the columns.
+`row_batches` is the entry. It drops expired and superseded rows, and gives the others a write timestamp and a time to live. The
+cells of a column are `Spans` in the encoding of Cassandra's native protocol, in which a null has the length `UNSET`. The loops of
+`row_kernels` join them into rows. A parameter ``rows`` that is an array has the indexes of the chosen rows in the columns. A
+"partition" is one of Cassandra, and its "owner" is a local replica that stores it.
 """
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -106,6 +106,7 @@ def _list_cells(offsets: I64, items: Spans) -> Spans:
 
 
 def _same(text: bytes, n: int) -> Spans:
+    """Return ``n`` spans that all refer to one text."""
     return Spans(np.frombuffer(text, np.uint8), np.zeros(n, np.int64), np.full(n, len(text), np.int64))
 
 
@@ -431,7 +432,10 @@ def _newest(primary: Spans, written: I64) -> I64:
 
 
 def _number_by_owner(keys: Spans, partitions: I64, owner: ReplicaOwner) -> tuple[I64, I64]:
-    """Renumber the partitions of rows so that those of an owner are consecutive; also return the owner of each new number."""
+    """Renumber the partitions of rows so that those of one replica are consecutive, and can share a CQL batch.
+
+    Return the new partition number of each row, and a number for the owner of each partition.
+    """
     _, first_rows = np.unique(partitions, return_index=True)
     owners = _dense([owner(key) for key in _texts(keys.take(first_rows))])
     by_owner = owners.argsort(kind="stable")
@@ -439,6 +443,7 @@ def _number_by_owner(keys: Spans, partitions: I64, owner: ReplicaOwner) -> tuple
 
 
 def _dense(names: list[Hashable]) -> I64:
+    """Number the distinct names from 0, and return the number of each item."""
     numbers: dict[Hashable, int] = {}
     return np.array([numbers.setdefault(n, len(numbers)) for n in names], np.int64)
 

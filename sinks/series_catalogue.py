@@ -1,8 +1,8 @@
-"""Writes the catalogue of series: the Cassandra table that lists the keys of each result table, with their first and last hour.
+"""Writes the catalogue of series, which lists the keys of each result table with their first and last hour.
 
-A series is the rows of one key. Readers use the catalogue to list the keys, and to know which times to ask for. A sink keeps it
-up to date through `SeriesCatalogue`. Commands use `rebuild_series` to compute it again from the tables, and `delete_series`. The
-catalogue's partition key is the name of the table and a shard, which is a hash of the series.
+Readers use the catalogue to list the keys, and to know which times to ask for. A sink keeps it up to date through
+`SeriesCatalogue`. Commands use `rebuild_series` to compute it again from the tables, and `delete_series`. The catalogue's
+partition key is the name of the table and a "shard", which is a hash of the series.
 
 Both hours are registers that converge: the last one is written with a timestamp that grows with it, the first one with one that
 falls. So it does not matter how often and in which order they are written. Both timestamps are below the current time, so that an
@@ -165,7 +165,11 @@ def _merged(cached: I64, new: I64) -> I64:
 
 
 class SeriesCatalogue:
-    """Writes each series of each table once per hour of event time; ``writer`` counts the rows."""
+    """Writes each series of each table once per hour of event time; ``writer`` counts the rows.
+
+    For each batch, the sink calls `find_new`, and passes the result to `try_load` or `write`, which then cache it. The ``owner``
+    returns a replica of a Cassandra partition, so that rows can be batched by node.
+    """
 
     def __init__(self, session: Any, keyspace: str, writer: CassandraWriter, owner: ReplicaOwner | None) -> None:
         """Prepare the statements. Blocking. `open_catalogue` checks whether the table exists."""

@@ -1,6 +1,6 @@
-"""Encodes exact numbers and UUIDs as cells, that is, as values in the binary format of Cassandra's native protocol.
+"""Encodes exact numbers and UUIDs as cells, in the binary format of Cassandra's native protocol.
 
-The sink's decoded columns have no types for these values, so they arrive as text. `Spans` is a column of byte strings.
+The sink's decoded columns have no types for these values, so they arrive as text.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,8 +1,8 @@
 """Writes the sink's encoded rows to Cassandra as CQL batches, with flow control and retries, and finds the rows that it rejects.
 
-Callers await `CassandraWriter.write` or `try_write`. Each call is a job, which is sent in parts: one for each batch, and two
+Callers await `CassandraWriter.write` or `try_write`. Each call is a "job", which is sent in "parts": one for each batch, and two
 halves for each part that Cassandra calls invalid. Responses arrive in the driver's thread, which hands them to the event loop.
-While Cassandra is unavailable, only single requests (probes) are sent, until one succeeds.
+While Cassandra is unavailable, only single requests ("probes") are sent, until one succeeds.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Parses lists that a file has as the text of one cell.
+"""Parses lists that a file has as the text of one cell, for the list columns of an import.
 
 Python writes ``['a', 'b']``, JSON ``["a", "b"]`` and PostgreSQL ``{a,b}``. A column of tags may also have just ``a, b``.
 """

@@ -1,10 +1,9 @@
 """Payload mappings, which turn a device's JSON of any structure into sensor readings or the rows of a table.
 
 The gateway applies them to MQTT messages and HTTP bodies, and the copier uses them to find measures in external records. A
-mapping names the object with the measures (the measured numbers), and says where the other fields are: in the payload, or in a
-level of the MQTT topic, which is a part between slashes. A reading is an event with one measure, named by its ``metric``.
+mapping names the object with the measures, and says where the other fields are: in the payload, or in a level of the MQTT topic.
 
-Mappings are read from TOML files, and the presets are those that fluvial ships. Apart from that, the module is pure.
+Mappings are read from TOML files, and the "presets" are those that fluvial ships. Apart from that, the module is pure.
 """
 
 import re

@@ -1,10 +1,9 @@
 """Makes the events of a table from the named values that a device has reported for one time.
 
 Line protocol, SenML, Sparkplug B and payload mappings have no fixed columns. A table with the columns ``metric`` and ``value``
-takes one reading (an event with one measured number) for each field. Any other table takes one row, whose columns are matched
-with the fields by name.
+takes one reading for each field. Any other table takes one row, whose columns are matched with the fields by name.
 
-A report has values (what was measured), labels (such as the tags of line protocol), and context (the standard fields of
+A "report" has "values" (what was measured), "labels" (such as the tags of line protocol), and "context" (the standard fields of
 `CONTEXT`, such as sensor and time).
 """
 

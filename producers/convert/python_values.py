@@ -1,7 +1,7 @@
 """Turns Python values, such as parsed JSON, into an Arrow array like the cells of a file, so that the same rules convert both.
 
-If all values have the type of their field, the array has that type. Otherwise each value becomes a text, so its meaning never
-depends on its neighbours.
+`sql_columns` uses this for events that arrive as dicts. If all values have the type of their field, the array has that type.
+Otherwise each value becomes a text, so its meaning never depends on its neighbours.
 """
 
 from collections.abc import Callable, Sequence

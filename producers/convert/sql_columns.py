@@ -1,7 +1,8 @@
 """Converts Arrow arrays and Python values to the columns of SQL tables, and applies their ``DEFAULT`` and ``CHECK``.
 
-A value that does not fit raises no error. Its row is marked with a reason in an `InvalidRows`, the parameter ``invalid``. A cell
-is an input value before conversion, and ``nulls`` are the texts that mean null, such as NA or -999.
+Imports, the gateway and the copier share this conversion. A value that does not fit raises no error. Its row is marked with a
+reason in an `InvalidRows`, the parameter ``invalid``. A "cell" is an input value before conversion, and ``nulls`` are the texts
+that mean null, such as NA or -999.
 """
 
 import json

@@ -1,7 +1,8 @@
 """Converts single Python values to the form in which Avro stores decimals, dates, UUIDs and similar SQL types.
 
-Nothing is rounded: a value that does not fit exactly raises an error. The module also writes values as text or JSON with all
-their digits. A `WrittenNumber` is a float that remembers its text in the input.
+`sql_columns` uses this for the values that it cannot convert a column at a time. Nothing is rounded: a value that does not fit
+exactly raises an error. The module also writes values as text or JSON with all their digits. A `WrittenNumber` is a float that
+remembers its text in the input.
 """
 
 import base64

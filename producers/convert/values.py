@@ -1,12 +1,12 @@
 """Converts Arrow arrays of input cells to the columns that the Avro encoder takes: texts, numbers, times and lists.
 
-A cell that cannot be converted raises no error. Its row is marked in ``invalid``, with a reason that begins with ``where``, the
-name of the field. ``nulls`` are the texts that mean null. Those that are numbers, such as −999 and NaN, are called codes, and
-match however a file writes them.
+A "cell" is an input value of a file, a request or an external record. A cell that cannot be converted raises no error. Its row is
+marked in ``invalid``, with a reason that begins with ``where``, the name of the field. ``nulls`` are the texts that mean null.
+Those that are numbers, such as −999 and NaN, are called "codes", and match however a file writes them.
 
 A number in a text field keeps all its digits, while objects and lists are rejected there. Numbers with a decimal comma or with
-separators between thousands first become plain texts such as "1234.5". The last functions examine samples, to tell measures
-(columns of measured numbers) from ids, versions and words.
+separators between thousands first become plain texts such as "1234.5". The last functions examine samples, to tell measures from
+ids, versions and words.
 """
 
 import json

@@ -3,8 +3,8 @@
 JSON may leave out a null, so an absent field is only suspicious next to a field that the table does not read. The copier uses the
 results to flag such rows, and to detect renamed and vanished fields.
 
-A document is the part of a record that becomes one event. A path such as ``a.b`` says where it has a field, and an alias is
-another path that the user has declared for that field. Parameters called ``chosen`` are indexes of documents.
+A path such as ``a.b`` says where it has a field, and an "alias" is another path that the user has declared for that field.
+Parameters called ``chosen`` are indexes of documents.
 """
 
 import re

@@ -1,7 +1,6 @@
 """Decodes the Avro records of an external topic to dicts, whatever the structure of their writer's schema.
 
-Values have Confluent's framing: a 0 byte and a schema id precede the datum. fastavro trusts its input, so the structure of each
-datum is checked before fastavro reads it.
+Values have Confluent's framing. fastavro trusts its input, so the structure of each datum is checked before fastavro reads it.
 """
 
 import io

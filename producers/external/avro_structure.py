@@ -1,6 +1,7 @@
-"""Check the structure of Avro data whose schema the compiled `StructureCheck` cannot take, such as a recursive one. Pure.
+"""Checks the structure of Avro data whose schema the compiled `StructureCheck` cannot take, such as a recursive one. Pure.
 
-fastavro trusts its input: a few bytes can make it overflow the stack, or build a list of billions of nulls.
+fastavro trusts its input: a few bytes can make it overflow the stack, or build a list of billions of nulls. So `avro_format` runs
+this check before it lets fastavro read a record of an external topic.
 """
 
 from typing import Any

@@ -1,8 +1,8 @@
-"""Pauses a copier when too many records of its source, an external topic, become dead letters.
+"""Pauses a copier when too many records of its source become dead letters.
 
-Such a stretch of a partition is a bad range. It pauses all partitions of the source, because the copier merges them by time. The
-pause lasts until the records convert, or until an operator passes the range, which accepts its records as dead letters. Bad
-ranges are stored in the commit metadata of the copiers' consumer group, so a pause survives a restart.
+Such a bad range pauses all partitions of the source, because the copier merges them by time. The pause lasts until the records
+convert, or until an operator passes the range, which accepts its records as dead letters. Bad ranges are stored in the commit
+metadata of the copiers' consumer group, so a pause survives a restart.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """`Cells`, the common form to which the copier reduces all formats of external topics, so that one conversion serves all.
 
-A document is a decoded record, or the part of one that becomes one event. A cell is the value that a document has at a declared
-path, such as ``a.b``, written as text. The module also defines the interface of the formats' decoders.
+Here, a "cell" is the value that a document has at a declared path, such as ``a.b``, written as text. The module also defines the
+interface of the formats' decoders.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -102,7 +102,10 @@ class Cells:
         return StringLists(offsets, self.items.take(items))
 
     def with_rows(self, rows: I64, other: "Cells") -> "Cells":
-        """Return these cells with those of ``other`` in some rows; neither has ``times``. The arrays are changed in place."""
+        """Return these cells, with the documents at ``rows`` replaced by those of ``other``.
+
+        Neither may have ``times``. The arrays are changed in place.
+        """
         self.shape[:, rows], self.count[:, rows] = other.shape, other.count
         self.first[:, rows] = other.first + len(self.items)
         return Cells(self.shape, self.first, self.count, concat_spans([self.items, other.items]))

@@ -1,11 +1,11 @@
 """Converts batches of an external topic's records to encoded events and dead letters, for the copier.
 
-`Converter.convert` decodes each record to documents, one for each event. It selects them by the option ``where``, converts their
-fields, applies the privacy rules, leaves out erased ids, and encodes the rest as Avro. For a changing table, the events are
-changes of rows. A change that is stored but may be wrong gets a doubt, which names the reason in a hidden column.
+`Converter.convert` decodes each record to documents. It selects them by the option ``where``, converts their fields, applies the
+privacy rules, leaves out erased ids, and encodes the rest as Avro. For a changing table, the events are changes of rows. The
+doubt about a change is stored in a hidden column.
 
-A record's result depends only on that record and on the encodings. These are decisions that earlier records have settled, such as
-the unit of a column's times. The copier stores them with its position.
+A record's result depends only on that record and on the "encodings". These are decisions that earlier records have settled, such
+as the unit of a column's times. The copier stores them with its position.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,12 +1,11 @@
-"""The copier, which copies one external topic (the source) into a topic of fluvial (the copy), exactly once.
+"""The copier, which copies one external topic into a topic of fluvial, exactly once.
 
-Each Kafka transaction has a portion of events and dead letters, and the position: the source's offsets after their records. After
-any failure, the copier forgets what it has in memory, fences the previous producer with its transactional id, and continues from
-the last committed position.
+Each Kafka transaction has a portion of events and dead letters, and the "position": the source's offsets after their records.
+After any failure, the copier forgets what it has in memory, fences the previous producer with its transactional id, and continues
+from the last committed position.
 
-Several copiers may run for one topic. They elect the active one, and the others stand by. A copier is suspended while `fluvial
-apply` replaces its copy, or has deployed another declaration. It pauses at a bad range, which is a stretch with too many invalid
-records.
+Several copiers may run for one topic. They elect the active one, and the others stand by. A copier is "suspended" while
+`fluvial apply` replaces its copy, or has deployed another declaration. It pauses at a bad range.
 """
 
 import asyncio

@@ -1,10 +1,10 @@
-"""Reads Debezium's change events for a changing table.
+"""Reads Debezium's change events, for a copier that fills a changing table.
 
 Each change event becomes documents: dicts with the values of one row by path, and with hidden fields such as the position in the
 database's log. A document with `TOMBSTONE` deletes its row, so an update of the primary key yields a deletion and a new row. A
 document with `IS_TRUNCATION` stands for a TRUNCATE, or for the end of a snapshot.
 
-An image is the row ``before`` or ``after`` a change. The operations are c (create), r (read by a snapshot), u (update), d
+An "image" is the row ``before`` or ``after`` a change. The operations are c (create), r (read by a snapshot), u (update), d
 (delete) and t (truncate).
 """
 

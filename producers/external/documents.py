@@ -1,8 +1,8 @@
 """Decodes the records of an external topic to documents, for the copier.
 
-A document is a dict with the values of one future event. A record has several if the declaration splits a list into its items
-(``explode``) or an object into its measures (``values``), or if a change implies a deletion. The result also has the cells: the
-texts at the declared paths. For plain JSON, a compiled scanner finds these without building any dicts.
+Documents are dicts. A record yields several if the declaration splits a list into its items (``explode``) or an object into its
+measures (``values``), or if a change implies a deletion. The result also has the "cells": the texts at the declared paths. For
+plain JSON, a compiled scanner finds these without building any dicts.
 
 The module also rejects database rows in which a declared column was renamed.
 """

@@ -1,6 +1,6 @@
 """Decides and decodes the encodings of a database's columns in Debezium's records: the unit of a time, the form of a decimal.
 
-Records without a schema do not state these. An encoding is named like the logical type that a schema would have.
+Records without a schema do not state these. An "encoding" is named like the logical type that a schema would have.
 
 A single value often has two meanings: 140486400000000000 is 1974 in nanoseconds and 6421 in microseconds, and "1500" is also
 Base64. So the first records that show the encoding of a column decide it for all its values. The copier stores that decision.
@@ -63,7 +63,7 @@ class ColumnDecoder:
         }
 
     def decode(self, changes: Sequence[RowChange]) -> list[RowError]:
-        """Replace the values in the documents of some changes, and return the first error of each record."""
+        """Decode the times and decimals in the documents of some changes, in place. Return the first error of each record."""
         errors: dict[int, RowError] = {}
         for path, sql_type in self._types.items():
             column = f"{path} {sql_type.name}"

@@ -1,7 +1,7 @@
 """Recognises the envelopes of change data capture: the fields around a database's row that describe its change. Pure.
 
 Maxwell and Canal put the row into ``data``, beside its table and operation. A flattened record of Debezium is the row itself,
-with added fields such as ``__op`` and ``__deleted``.
+with added fields such as ``__op`` and ``__deleted``. The copier and `fluvial infer` use this to find the row and its operation.
 """
 
 from dataclasses import dataclass

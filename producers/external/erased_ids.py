@@ -1,9 +1,8 @@
 """Remembers the ids that `fluvial erase` has erased, so that the copier never brings them back from an external topic.
 
-fluvial cannot erase records in the external topic (the source), only in its own topic (the copy). So each erasure is stored as an
-entry in the control topic of erased records, with salted hashes of the ids. `ErasedIdFilter` finds the events with such an id
-whose records are older than the erasure. An entry names the id's path in the source as well as its field, so it outlives changes
-of the declaration.
+fluvial cannot erase records in the source, only in its copy. So each erasure is stored as an entry in the control topic of erased
+records, with salted hashes of the ids. `ErasedIdFilter` finds the events with such an id whose records are older than the
+erasure. An entry names the id's path in the source as well as its field, so it outlives changes of the declaration.
 """
 
 import re

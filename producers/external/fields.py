@@ -1,10 +1,10 @@
 """Finds each field of an event in the records of an external topic, and converts its values to a column.
 
-The declaration gives a field a constant, a path such as ``a.b``, or a template: a text with paths in braces. A path can also name
-metadata of the record, such as its key or a header. The option ``where`` selects records by the values at some paths.
+The declaration gives a field a constant, a path such as ``a.b``, or a "template": a text with paths in braces. A path can also
+name metadata of the record, such as its key or a header. The option ``where`` selects records by the values at some paths.
 
-A document is a decoded record, or the part of one that becomes one event. Its cells are the texts at the paths that are read. A
-typed time is a value that the record's schema declares as a time; a wall-clock time is one without a zone.
+The "cells" of a document are its texts at the paths that are read. A "typed time" is a value that the record's schema declares as
+a time; a "wall-clock time" is one without a zone.
 """
 
 import json

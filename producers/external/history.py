@@ -1,8 +1,8 @@
 """Records with which declarations the events of a copy were converted.
 
-A copy is the topic into which the copier converts an external topic, its source. `fluvial apply` reads the history to find out
-whether an edit needs a new copy, and a copier reads it to find out whether its own declaration has been replaced. The history is
-stored with the copier's position, in the same transaction as the events, so it never lags behind them.
+`fluvial apply` reads the history to find out whether an edit needs a new copy, and a copier reads it to find out whether its own
+declaration has been replaced. The history is stored with the copier's position, in the same transaction as the events, so it
+never lags behind them.
 """
 
 import hashlib

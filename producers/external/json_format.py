@@ -1,7 +1,7 @@
 """Decodes the JSON records of an external topic, plain or after Confluent's schema id.
 
 `JsonFormat` builds a dict for each record. It only uses a schema for its logical types, such as integers that are times.
-`JsonScanner` is the fast path for records without these: it returns just the cells, which are the texts at the declared paths.
+`JsonScanner` is the fast path for records without these: it returns just the "cells", which are the texts at the declared paths.
 """
 
 import json
@@ -88,6 +88,7 @@ def _as_cells(out: ScanOutput, list_items: Spans) -> Cells:
 
 
 def _without_frames(values: Spans) -> Spans:
+    """Return the values without Confluent's framing, which begins with a 0 byte. Values that have none stay whole."""
     frame = np.zeros(len(values), np.int64)
     long_enough = np.flatnonzero(values.length > FRAME)
     frame[long_enough[values.buffer[values.start[long_enough]] == 0]] = FRAME

@@ -1,11 +1,11 @@
 """Finds the tombstones of an external topic that would miss their row, so that they become dead letters.
 
-A tombstone is a record with a key and no value, which deletes the row with that primary key. That fails if the producer's record
-keys are not the primary key, such as ``user:7`` for ``7``. The first row with a record key decides this for its partition. The
-decision is kept in ``encodings``, which the copier stores with its position. So the result depends only on the partition's log,
-and an audit or a redrive repeats it.
+A tombstone deletes the row whose primary key is its record key. That fails if the producer's record keys are not the primary key,
+such as ``user:7`` for ``7``. The first row with a record key decides this for its partition. The decision is kept in
+``encodings``, which the copier stores with its position. So the result depends only on the partition's log, and an audit or a
+redrive repeats it.
 
-Keys may be private, so only their form is stored, such as ``x:x`` for ``user:7``.
+Keys may be private, so only their "form" is stored, such as ``x:x`` for ``user:7``.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Recognises the placeholder that Debezium writes for a value which the database's log lacks."""
+"""Recognises the placeholder that Debezium writes for a value which the database's log lacks, so that it is not copied."""
 
 import base64
 import hashlib

@@ -1,4 +1,4 @@
-"""Tracks how far a copier has copied its source, an external topic, and provides its metrics.
+"""Tracks how far a copier has copied its source, and provides its metrics.
 
 It also logs warnings if the records suggest a wrong declaration, such as a field that is always null.
 """

@@ -1,4 +1,7 @@
-"""Read the messages of one Protobuf schema as plain values. Only damaged bytes are an error, never the value of a field."""
+"""Reads the messages of one Protobuf schema as plain values, for the copier.
+
+Only damaged bytes are an error, never the value of a field.
+"""
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""Rewrite the text of a registered Protobuf schema so that ``protoc`` accepts it. Pure.
+"""Rewrites the text of a registered Protobuf schema, so that `protobuf_schemas` can compile it with ``protoc``. Pure.
 
 Registries have more lenient parsers. Kafka Connect uses custom options without importing them, and a schema that a serializer has
 registered spells out the entry type of each map with ``option map_entry = true``, which protoc reserves for itself.

@@ -1,11 +1,11 @@
 """Rejects the records of an external topic in which a declared field has a new name, so that they become dead letters.
 
-The first record of a partition that has a field is that field's *reference*. References are kept in ``encodings``, the decisions
+The first record of a partition that has a field is that field's "reference". References are kept in ``encodings``, the decisions
 that the copier stores with its position. A later record shows a rename if it lacks the field, and has a name that the reference
 lacks: in the field's place, or with a value of its kind. The result depends only on the partition's log, so an audit or a redrive
 repeats it.
 
-A document is the part of a record that becomes one event. `documents.find_renames` checks the rows of databases instead.
+`documents.find_renames` checks the rows of databases instead.
 """
 
 import json
@@ -83,6 +83,7 @@ class RenamedFields:
         return references
 
     def _find_new_name(self, record: Any, path: str, reference: _Reference) -> str | None:
+        """Return the name under which a record seems to have the field that it lacks at ``path``, or None."""
         old_place, old_kind = reference.fields[path]
         for place, (name, value) in enumerate((self._absent_fields.find_gap(record, path) or {}).items()):
             is_new = name not in reference.names and name not in self._absent_fields.known_names

@@ -1,9 +1,8 @@
 """Decides at which offsets a copier continues, and when it must refuse to.
 
-A copier converts an external topic (the source) into a topic of fluvial (the copy), and stores its position with the events.
-Since then, either topic may have been recreated, or Kafka may have deleted records that were not copied yet. The copier only
-skips such a gap if an operator has accepted it. The module also continues the copy's history, which lists the declarations that
-its events were converted with.
+Since the copier stored its position, the source or the copy may have been recreated, or Kafka may have deleted records that were
+not copied yet. The copier only skips such a gap if an operator has accepted it. The module also continues the copy's "history",
+which lists the declarations that its events were converted with.
 """
 
 import logging

@@ -1,8 +1,8 @@
 """Reads the row in a change record of an external topic as a document of a changing table. Pure.
 
-An image is the row as the record has it, possibly inside an envelope that describes the change. A document has the row's values
+An "image" is the row as the record has it, possibly inside an envelope that describes the change. A document has the row's values
 by their declared paths, and hidden fields. One lists the columns for which Debezium has sent only a placeholder, so that they
-keep their stored values. Another has a doubt: a reason why the row may be wrong, such as an absent column.
+keep their stored values. Another has a doubt, such as an absent column.
 """
 
 from collections.abc import Collection

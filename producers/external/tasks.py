@@ -1,4 +1,4 @@
-"""Runs asyncio tasks together, and cancels them reliably."""
+"""Runs the copier's asyncio tasks together, and cancels them reliably."""
 
 import asyncio
 from collections.abc import Coroutine, Sequence

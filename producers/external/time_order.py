@@ -1,6 +1,6 @@
 """Merges the partitions of an external topic by event time, so that the copier writes its history in order. Pure.
 
-Converted events wait here until all partitions have been fetched up to their time. Each portion that is taken continues every
+Converted events wait here until all partitions have been fetched up to their time. Each "portion" that is taken continues every
 partition without a gap, so one offset per partition says what is copied.
 
 For events, the order only saves work: views change few of their earlier rows. The changes of a changing table keep the order of
@@ -50,7 +50,7 @@ class _Partition:
 
     @property
     def horizon(self) -> int:
-        """The time up to which its events have been fetched, if they are in order."""
+        """The time up to which its events have been fetched, if they are in order. It is unrelated to the horizon of a table."""
         if self.fetched >= self.end:
             return _LATEST
         if not self.blocks:
@@ -65,7 +65,11 @@ class _Partition:
         return events + sum(len(letter.fields["payload"] or b"") + 1_000 for letter in self.letters)
 
     def take(self, horizon: int) -> tuple[list[EncodedEvents], list[DeadLetter]]:
-        """Remove as many events from the beginning as there are up to a time, and the rest of the last one's record."""
+        """Remove and return the events that may be copied up to the time ``horizon``, and the dead letters among them.
+
+        The result must end at one offset, although the times may be out of order. So this counts the events up to ``horizon``,
+        and takes that many from the beginning. The events of one record are never separated.
+        """
         count = sum(int(np.count_nonzero(block.time <= horizon)) for block in self.blocks)
         blocks = []
         while count > 0:
@@ -111,7 +115,7 @@ class TimeOrder:
         partition.fetched, partition.end = fetched, end
 
     def take(self) -> Portion | None:
-        """Remove and return what no unfetched event precedes; None if no partition advances."""
+        """Remove and return the events up to the time to which all partitions are fetched; None if no partition advances."""
         before = self._offsets()
         horizon = min(partition.horizon for partition in self._partitions.values())
         parts = [partition.take(horizon) for partition in self._partitions.values()]

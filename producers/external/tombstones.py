@@ -1,6 +1,6 @@
 """Decodes the record keys of an external topic, and finds the rows of a changing table that its tombstones delete.
 
-A tombstone is a record with a key and no value. Its key must therefore supply the primary key of the row.
+A tombstone has no value, so its key must supply the primary key of the row.
 """
 
 import json

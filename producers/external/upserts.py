@@ -1,10 +1,10 @@
 """Reads the JSON, Avro or Protobuf records of an external topic as upserts and deletions of a changing table.
 
-A record has one item, or several if the option ``explode`` names a list. Each item becomes documents: dicts with a row's values
-by path. A document with `TOMBSTONE` deletes its row. Records also imply deletions: of a row that no longer meets the option
+A record has one "item", or several if the option ``explode`` names a list. Each item becomes documents with a row's values by
+path. A document with `TOMBSTONE` deletes its row. Records also imply deletions: of a row that no longer meets the option
 ``where``, and of the old primary key after an update of that key.
 
-An envelope is what Maxwell, Canal or Debezium's flattening adds to a row to describe its change.
+An "envelope" is what Maxwell, Canal or Debezium's flattening adds to a row to describe its change.
 """
 
 import re

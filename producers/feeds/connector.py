@@ -1,7 +1,7 @@
 """The connector of a social feed: it reads messages, publishes them in batches, and reconnects after failures.
 
-A cursor is the feed's own position, from which it can resume. The connector stores it only after a batch is published. Cursors
-are in a compacted topic, so that any machine can take over.
+The connector stores its cursor only after a batch is published. Cursors are in a compacted topic, so that any machine can take
+over.
 """
 
 import asyncio

@@ -1,7 +1,4 @@
-"""Parses the messages of Bluesky, Mastodon, Wikimedia and NDJSON feeds to the common `FeedMessage`.
-
-A cursor is the feed's own position after a message, from which a connector can resume.
-"""
+"""Parses the messages of Bluesky, Mastodon, Wikimedia and NDJSON feeds to the `FeedMessage` that the connector publishes."""
 
 import json
 import re

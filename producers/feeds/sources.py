@@ -1,7 +1,7 @@
 """Sources of social feeds: WebSockets, server-sent events, and NDJSON from files and commands.
 
-Each call of ``messages`` opens one connection, and the caller reconnects. A cursor is the feed's own position after a message,
-from which it can resume. A "gap" is a pseudo-message which reports that messages are missing.
+Each call of ``messages`` opens one connection, and the connector reconnects. A "gap" is a pseudo-message which reports that
+messages are missing.
 """
 
 import asyncio

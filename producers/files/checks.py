@@ -1,8 +1,7 @@
 """Checks an import's plan against the data, and stops the import before it publishes anything that is probably misread.
 
-The plan maps the columns of files to the fields of events, and a chunk is a batch of a file's rows. `check_beginnings` looks for
-a missing option, such as the time zone, the decimal separator or the encoding. `DataCheck` follows all lines. It looks for a
-second header within a file, and for readings of different sensors that the plan would merge.
+`check_beginnings` looks for a missing option, such as the time zone, the decimal separator or the encoding. `DataCheck` follows
+all lines. It looks for a second header within a file, and for readings of different sensors that the plan would merge.
 """
 
 import re

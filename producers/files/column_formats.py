@@ -1,7 +1,7 @@
 """Finds the columns of an imported file whose cells contradict each other about their format.
 
 The formats are the decimal separator, the order of day and month, and the unit of epoch numbers. An import stops or warns at a
-contradiction. A chunk is a batch of the file's rows.
+contradiction.
 
 Each cell is converted by itself, and 1.250 is a valid number. Only the 19,90 in another line shows that it may mean 1250.
 """

@@ -1,7 +1,7 @@
 """Tells from the name of a column what its values may be. A name is only evidence, and the values decide.
 
-Imports and `fluvial infer` use these patterns, which cover several languages, to recognise times, sensors, ids and measures
-(measured numbers). The module also derives valid field names from the names of columns.
+Imports and `fluvial infer` use these patterns, which cover several languages, to recognise times, sensors, ids and measures. The
+module also derives valid field names from the names of columns.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Collects notes for the user about the columns of an import. None of them stops the import.
 
 The notes say which columns of the files are left out, which columns of the table stay empty, which seem to mix formats, and where
-the conversion changes a value, such as 007 to 7. A chunk is a batch of a file's rows.
+the conversion changes a value, such as 007 to 7.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,7 @@
 """Finds the readings of an import that share their sensor, metric and time, and the columns that would tell them apart.
 
-A reading is an event with one measured value, and these fields, with its sequence number, are its identity. Lines with one
-identity form a group, which is a conflict if their values differ.
+These fields and the sequence number are the identity of a reading. Lines with one identity form a "group", which is a "conflict"
+if their values differ.
 
 If the import's plan omits a column that tells them apart, two sensors would silently become one. The search must not slow down
 an import, so only a hash of each line's identity is kept. The files are read again if two hashes are equal.

@@ -1,7 +1,7 @@
 """Reads CSV files for an import, in chunks of rows with only the requested columns.
 
 The compiled `split_rows` finds each row with its line number and text, and Arrow parses the rows with the right number of cells.
-Cells stay undecoded bytes. A melted column is one that ``--melt`` turns into readings, one for each of its numbers.
+Cells stay undecoded bytes. A "melted" column is one that ``--melt`` turns into readings.
 """
 
 import re
@@ -141,7 +141,7 @@ class CsvFile(SourceFile):
         """Read the file from its start."""
         melted = [part for m in melted for part in self._expanded(m)]
         blocks = self._blocks(BLOCK_BYTES)
-        heading = self._layout.skipped
+        heading = self._layout.skipped  # the number of rows above the data that are still to be skipped
         for text, final in blocks.read_unconsumed():
             data = np.frombuffer(text, np.uint8)
             start, end, fields, at_line, behind, lines, padded = split_rows(

@@ -1,4 +1,4 @@
-"""Finds the delimiter and the header of a CSV text in its first rows.
+"""Finds the delimiter and the header of a CSV text in its first rows, for the import of CSV files and spreadsheets.
 
 The delimiter is the one that gives most rows the same number of cells. The header is the first row of that width which has
 names in most cells. Rows above it are titles, and rows of units directly below it are skipped too. If the header is unclear,

@@ -1,8 +1,7 @@
 """Adds columns that are not in the rows of a file, but in its path, the order of its rows, or the names of its columns.
 
-Each class wraps the reader of a file, and is a reader itself: it yields chunks, which are batches of rows. Derived columns have
-names that begin with @, so that options such as ``--map`` can name them. A melted column, or measure, is one that ``--melt``
-turns into readings, one for each of its numbers.
+Each class wraps the reader of an imported file, and is a reader itself (`SourceFile`). Derived columns have names that begin with
+@, so that options such as ``--map`` can name them. A "melted" column is a measure that ``--melt`` turns into readings.
 """
 
 import re
@@ -36,7 +35,10 @@ _CLOCK = re.compile(r"(\d{1,2}[:h.]\d\d(?::\d\d)?(?: ?[AaPp][Mm])?)(?: ?(?:h|Uhr
 
 
 class DerivedFile(SourceFile):
-    """Base class of readers that add the ``derived`` columns. Questions about other columns go to the wrapped reader."""
+    """Base class of readers that wrap ``source``, and add the columns named in ``derived``.
+
+    Questions about other columns go to the wrapped reader. Subclasses implement `available` and `chunks`.
+    """
 
     def __init__(self, source: SourceFile, derived: Sequence[str]) -> None:
         self.file = source.file
@@ -168,10 +170,10 @@ def unpivot(
     columns: Sequence[str],
     melted: Sequence[MeltedColumn],
 ) -> Chunk:
-    """Return k rows for each row of a chunk, with the requested ``columns`` and measures.
+    """Turn each row of a chunk into k rows, such as one for each sensor, with the requested ``columns`` and measures.
 
-    ``labels`` has the k texts of a new column. ``stacks`` has, for further new columns, the k columns that their cells come
-    from; None gives null. Other columns are repeated.
+    ``labels`` has the k texts of a new column. ``stacks`` has, for further new columns, the k columns that their cells come from;
+    None gives null. Other columns are repeated.
     """
     width = len(next(iter(labels.values())))
     row, position = np.divmod(np.arange(len(chunk) * width), width)

@@ -89,7 +89,10 @@ class EventNotes:
 
 
 class _DuplicateFinder:
-    """Keeps a hash of the identity and of the content of each event."""
+    """Finds events with the same identity, from a hash of the identity and a hash of the content of each event.
+
+    Subclasses only choose another identity, or word the note differently in `_explain`.
+    """
 
     def __init__(self, identity: EventIdentity) -> None:
         self._identity = identity

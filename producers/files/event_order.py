@@ -1,7 +1,7 @@
 """Sorts the records of an import by event time with bounded memory, in an external merge sort.
 
-Sorted runs are memory-mapped files. Their blocks are merged in the order of their first event time, so only blocks that
-overlap in time are in memory together.
+The records are sorted in "runs" of `RUN_BYTES`, which become memory-mapped files. "Blocks" of these runs are merged in the order
+of their first event time, so only blocks that overlap in time are in memory together.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,11 +1,11 @@
-"""Converts a chunk, which is a batch of a file's rows, to encoded events. The same chunk always gives the same events.
+"""Converts a chunk of a file's rows to encoded events. The same chunk always gives the same events.
 
 An import and its dry run share this code. `build_events` converts the cells as the import's plan says, and `EventEncoder` then
 applies the privacy rules, encodes the events as Avro, and rejects those that Kafka or a worker would refuse. An invalid cell
 raises no error: its row is marked in ``invalid``, with a reason that begins with ``where``, the name of the field.
 
-Usually a line becomes one event. With ``--melt``, it becomes one reading for each measure, which is a column of numbers: the
-column's name is the ``metric``, and its cell the ``value``.
+Usually a line becomes one event. With ``--melt``, it becomes one reading for each measure: the column's name is the ``metric``,
+and its cell the ``value``.
 """
 
 import json

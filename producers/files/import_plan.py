@@ -1,9 +1,8 @@
 """Plans an import: decides where each field of an event comes from, and checks that against the schema and the files.
 
 A field gets its values from columns (``--map``, or the column of the same name), from a constant (``--constant``), from a hash of
-columns (``--hash``), or from its default. ``--melt`` names measures, which are columns of numbers: each of their cells becomes a
-reading, an event with the column's name as ``metric`` and the cell as ``value``. A leaf is a number or text at the end of a
-dotted path in a nested record.
+columns (``--hash``), or from its default. ``--melt`` names measures, and each of their cells becomes a reading with the column's
+name as ``metric`` and the cell as ``value``. A "leaf" is a number or text at the end of a dotted path in a nested record.
 """
 
 import re

@@ -1,8 +1,7 @@
 """Runs an import: it reads the files in chunks, converts these to events, publishes the events, and counts them.
 
-A chunk is a batch of a file's rows. `dry_run_file` does the same without publishing, and `SeriesCounter` summarises its events by
-series: those with the same record key, metric and unit. A measure is a column of numbers that ``--melt`` turns into one event for
-each cell.
+`dry_run_file` does the same without publishing, and `SeriesCounter` summarises its events by "series": those with the same record
+key, metric and unit.
 """
 
 import asyncio

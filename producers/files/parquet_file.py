@@ -1,8 +1,7 @@
 """Reads Parquet and Arrow files in batches. Dotted paths address fields in structs and in lists of structs.
 
-`ParquetFile` is the reader that an import usually gets: it yields chunks, which are batches of rows, with only the requested
-columns. For Arrow files and for ``--explode``, rows become Python records instead. A melted column is one that ``--melt`` turns
-into readings, one for each of its numbers.
+`ParquetFile` is the reader that an import usually gets: it yields chunks with only the requested columns. For Arrow files and for
+``--explode``, rows become Python records instead. A "melted" column is one that ``--melt`` turns into readings.
 """
 
 import json

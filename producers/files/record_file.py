@@ -1,8 +1,8 @@
 """Turns nested records, such as those of JSON and Avro files, into chunks of columns that dotted paths address.
 
 The reader of a format yields a `RecordBatch` at a time, and `RecordFile` gives an import the same interface to them as to a CSV
-file. A leaf is a number or text at the end of a path. A melted column, or measure, is one that ``--melt`` turns into readings,
-one for each of its numbers. To explode a list means to make a row of each of its items.
+file. A "leaf" is a number or text at the end of a path. A "melted" column is a measure that ``--melt`` turns into readings. To
+"explode" a list means to make a row of each of its items.
 """
 
 import json

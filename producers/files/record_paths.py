@@ -1,7 +1,7 @@
 """Resolves dotted paths in nested records: ``a.b.0`` is item 0 of the list b in the object a.
 
 Imports, payload mappings and the copier use these paths. A key may itself contain dots, so a path is first resolved against a
-record to its steps, the keys and list positions. The module also lists the paths of records, and explodes a record into one for
+record to its "steps", the keys and list positions. The module also lists the paths of records, and explodes a record into one for
 each item of a list.
 """
 

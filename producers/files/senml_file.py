@@ -1,6 +1,6 @@
 """Reads SenML (RFC 8428) in JSON for an import. Records become the same readings as at the gateway.
 
-A pack is an array of records, each with one measured value. Base values, such as the base name ``bn`` and the base time ``bt``,
+A "pack" is an array of records, each with one measured value. Base values, such as the base name ``bn`` and the base time ``bt``,
 apply to all later records of their pack.
 """
 

@@ -1,7 +1,7 @@
 """Reads tables that have a group of columns for each sensor, such as "hall temp", "hall hum" and "cellar temp".
 
-For the option ``--sensor-columns``, `SensorColumns` wraps the reader of a file and yields one row for each line and sensor. A
-measure, or melted column, is a column of numbers that ``--melt`` turns into readings.
+For the option ``--sensor-columns``, `SensorColumns` wraps the reader of a file and yields one row for each line and sensor. The
+base class `DerivedFile` has the wrapped reader in ``_source``, and the names of the added columns in ``_derived``.
 """
 
 import re

@@ -1,7 +1,7 @@
 """The base class of an import's file readers: they read a file in chunks of rows, with only the requested columns.
 
-A column of nested records is a dotted path such as ``a.b``, and a leaf is a number or text at the end of a path. A measure is a
-column of numbers that the option ``--melt`` turns into readings: one event for each cell, whose metric names the column.
+A column of nested records is a dotted path such as ``a.b``, and a "leaf" is a number or text at the end of a path. The option
+``--melt`` turns each cell of some measures into a reading, whose metric names the column.
 """
 
 from abc import ABC, abstractmethod

@@ -1,4 +1,4 @@
-"""Matches the columns of files with the columns of a SQL table, and finds the currency signs of their numbers."""
+"""Matches the columns of imported files with the columns of a SQL table, and finds the currency signs of their numbers."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

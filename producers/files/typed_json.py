@@ -1,4 +1,4 @@
-"""Unwraps the values of JSON in which each one is inside an object that names its type.
+"""Unwraps the values of imported JSON in which each one is inside an object that names its type.
 
 MongoDB writes ``{"$numberInt": "22"}``, DynamoDB ``{"N": "22"}``, Firestore ``{"integerValue": "22"}``, and Avro's JSON
 encoding ``{"int": 22}``.

@@ -1,7 +1,7 @@
 """Finds valid cells whose value in a SQL column may not mean what the file means: 007 as a number, or NULL as a text.
 
-An import warns about these, and `fluvial infer` uses the same tests to choose types. Here, a change is such a difference between
-a cell and its stored value.
+An import warns about these, and `fluvial infer` uses the same tests to choose types. Here, a "change" is such a difference
+between a cell and its stored value.
 
 Each search begins with a cheap test of the whole column, so that ordinary data cost next to nothing.
 """

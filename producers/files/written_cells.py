@@ -1,8 +1,7 @@
 """Converts cells whose value depends on how the file has written them: numbers of JSON as texts, and bytes in CSV.
 
-A parsed 1.10 is the double 1.1, but a text column must get "1.10". So such cells are read again from the originals of their chunk
-(a batch of a file's rows), in which a `WrittenNumber` remembers its text. The module also rejects the error cells of
-spreadsheets.
+A parsed 1.10 is the double 1.1, but a text column must get "1.10". So an import reads such cells again from the originals of
+their chunk, in which a `WrittenNumber` remembers its text. The module also rejects the error cells of spreadsheets.
 """
 
 import re

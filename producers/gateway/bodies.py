@@ -1,9 +1,9 @@
 """Reads and parses the bodies of the gateway's HTTP requests, and turns the errors of their handlers into responses.
 
 A body is decompressed up to a limit, and may be JSON, NDJSON, Avro, CloudEvents, Azure Event Grid or SenML. Parsing returns the
-number of events and a check: a function that validates and encodes them. The ingest service calls it only after it has admitted
-the batch, that is, found it within its limits. The check gets the topic's validator, the time in epoch ms, and the prefix that
-the sender's record keys must have.
+number of events and a "check": a function that validates and encodes them. The ingest service calls it only after it has
+"admitted" the batch, that is, found it within its limits. The check gets the topic's validator, the time in epoch ms, and the
+prefix that the sender's record keys must have.
 
 ``grow`` reserves further bytes of the gateway's memory for a request, and rejects the request if there are none left.
 """

@@ -1,9 +1,9 @@
 """Validates the events of concurrent small requests as one batch, and gives each request its own part of the result.
 
-A check, which validates and encodes events, costs about as much for one event as for a hundred. So after each check, the gateway
-collects requests for a moment. A request that finds the gateway idle does not wait.
+A "check", which validates and encodes events, costs about as much for one event as for a hundred. So after each check, the
+gateway collects requests for a moment. A request that finds the gateway idle does not wait.
 
-A ``prefix`` is what the record keys of a sender must begin with. The notes of records are the headers that they will get.
+A ``prefix`` is what the record keys of a sender must begin with. The "notes" of records are the headers that they will get.
 """
 
 import asyncio

@@ -1,12 +1,12 @@
 """Gives times and sequence numbers to the events of devices that have no clock, a wrong one or a coarse one. No I/O.
 
-The gateway's validation rejects implausible times, which suits senders that get a response and may send old events. A live
-message is different: its device reports over MQTT or through a payload mapping, gets no response, and has just measured what it
+The gateway's validation rejects implausible times, which suits senders that get a response and may send old events. A "live
+message" is different: its device reports over MQTT or through a payload mapping, gets no response, and has just measured what it
 reports. So the time of receipt replaces a missing or implausible time.
 
-A series is what successive events are about, such as one metric of one sensor. Different events of a series at the same time must
-not look like duplicates, so they get different microseconds, sequence numbers or retry ids. The ``origin`` of an event is the
-series and time from which its retry id is computed.
+A "series" is what successive events are about, such as one metric of one sensor. Different events of a series at the same time
+must not look like duplicates, so they get different microseconds, sequence numbers or retry ids. The ``origin`` of an event is
+the series and time from which its retry id is computed.
 """
 
 import time

@@ -1,7 +1,7 @@
 """Tells the envelope of a batch, ``{"events": […]}``, from an event that has a field ``events``. Pure.
 
-Both may have further fields, so the columns of the table decide. Where they cannot, the request is rejected: a wrong guess
-would acknowledge values that are not stored.
+The gateway needs this for HTTP bodies and MQTT messages. Both may have further fields, so the columns of the table decide. Where
+they cannot, the request is rejected: a wrong guess would acknowledge values that are not stored.
 """
 
 from collections.abc import Mapping, Sequence, Set

@@ -2,7 +2,7 @@
 
 `Publish` takes one batch of events, and `Stream` many. A batch has sensor readings or posts as Protobuf messages, or Avro for any
 topic. It is passed to the `IngestService`, which validates it and publishes it to Kafka. Calls without a valid API key or token
-are rejected before a byte of a batch is read. A `Grant` says what that key may publish.
+are rejected before a byte of a batch is read.
 """
 
 import asyncio

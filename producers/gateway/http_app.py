@@ -1,8 +1,8 @@
 """The gateway's HTTP application, with the routes for events, InfluxDB's write API, health, metrics and API descriptions.
 
-A request with events is authenticated, which yields a `Grant`: what its key may publish. Its body is parsed by its content type,
-or by the payload mapping that it names, which describes a device's own JSON. The `IngestService` then validates the events and
-publishes them, only once for each idempotency key. Errors are answered with problem details (RFC 9457).
+A request with events is authenticated first. Its body is parsed by its content type, or by the payload mapping that it names. The
+`IngestService` then validates the events and publishes them, only once for each idempotency key. Errors are answered with problem
+details (RFC 9457).
 
 Services that post events to a URL, such as AWS IoT rules, Azure Event Grid and CloudEvents senders, first send a confirmation
 request without an API key. The response only confirms that this gateway expects events; the events themselves need a key.

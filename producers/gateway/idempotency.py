@@ -8,8 +8,8 @@ whose share is used up is refused. The share is a dynamic threshold, as in the s
 use up to a multiple of the memory that is still free. So whoever uses most is refused first, and some always remains for others.
 
 10,000 requests a second are six million responses. Python objects would take more than a gigabyte, so the usual response is an
-entry of 20 bytes in a byte string. The responses of one minute are a generation, which is dropped as a whole. (That is
-unrelated to the generation of a view's rows.)
+entry of 20 bytes in a byte string. The responses of one minute are a "generation", which is dropped as a whole, and is unrelated
+to the generation of a view's rows.
 """
 
 import json

@@ -1,10 +1,10 @@
 """The core of the gateway, which all its protocols share: it admits, validates and publishes batches of events.
 
-A batch is admitted if its sender's `Grant` (the rights of an API key or token) allows the topic, and the limits of rate and
-capacity are met. Its check, a function that the protocol supplies, then validates and encodes the events. The batch is answered
-when Kafka has acknowledged it with acks=all, or with a reason for its rejection.
+A batch is "admitted" if its sender's grant allows the topic, and the limits of rate and capacity are met. Its "check", a function
+that the protocol supplies, then validates and encodes the events. The batch is answered when Kafka has acknowledged it with
+acks=all, or with a reason for its rejection.
 
-A batch with an idempotency key is published once. Its attempt runs in a task of its own, because Kafka may still acknowledge it
+A batch with an idempotency key is published once. Its "attempt" runs in a task of its own, because Kafka may still acknowledge it
 after the sender has given up. A retry waits for that attempt, gets its stored response, or publishes the failed records.
 """
 

@@ -126,6 +126,10 @@ def _is_utf8(body: bytes) -> bool:
 
 
 def _to_column(field: EventField, values: Spans, longs: I64, items: Spans, invalid: InvalidRows) -> Column:
+    """Convert the scanned values of one field, in which a negative length means null.
+
+    For a list field, the span of each value is a range of ``items``. ``longs`` has the values that are integers.
+    """
     if field.sql_type is not None and (field.kind in ("typed", "time") or field.sql_type.name == "FLOAT"):
         return convert_field(spans_to_binary(values, pa.string()), field, _TIME_RULES, (), invalid, field.name)
     match field.kind:

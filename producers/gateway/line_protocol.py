@@ -1,7 +1,7 @@
 """Parses InfluxDB's line protocol, and converts it to sensor readings or to the rows of a table, for the gateway and imports.
 
-Each line is a point: ``measurement,tag=a field=1 time``. Its measurement and tags name its series. A reading is an event for one
-numeric field. ``drop`` is a callback that gets the names of the fields that are not stored.
+Each line is a point: ``measurement,tag=a field=1 time``. Its measurement and tags name its series. Each numeric field becomes one
+reading. ``drop`` is a callback that gets the names of the fields that are not stored.
 
 As readings, all tags of a point are kept, since they distinguish its series: the first of `SENSOR_TAGS` names the sensor,
 and the others are appended to its id. That includes ``site`` and ``unit``, which also have fields: tables are keyed by sensor and

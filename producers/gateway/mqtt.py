@@ -1,8 +1,8 @@
 """The gateway's bridge to an MQTT broker, which subscribes to the broker's topics and publishes their messages as events.
 
-A message is acknowledged when Kafka has acknowledged its events or its dead letter. A route maps a pattern of MQTT topics, whose
-levels are the parts between slashes, to a Kafka topic. In Sparkplug B, a node names its metrics in a birth message. Data that
-arrives without a known birth waits, while the node is asked for a rebirth.
+A message is acknowledged when Kafka has acknowledged its events or its dead letter. A "route" maps a pattern of MQTT topics to a
+Kafka topic. In Sparkplug B, a node names its metrics in a birth message. Data that arrives without a known birth waits, while the
+node is asked for a rebirth.
 
 A session at the broker keeps its subscriptions when the settings change, and MQTT has no request to list them: so they
 are kept in a file. No broker keeps messages at QoS 0 for a bridge that is away, so they are counted and logged.

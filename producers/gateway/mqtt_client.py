@@ -82,6 +82,7 @@ def parse_publishes(data: bytes, at: int, protocol: int = paho.MQTTv5) -> tuple[
             topic_end = body + 2 + (data[body] << 8 | data[body + 1])
             head_end = topic_end + 2 * qos
             properties, payload = _number(data, head_end) if protocol == paho.MQTTv5 else (0, head_end)
+            # ``payload`` is where the properties begin, and ``properties`` is their size.
             if max(payload + properties, topic_end) > end or end > len(data):
                 break
             mid = data[topic_end] << 8 | data[topic_end + 1] if qos else 0
@@ -97,7 +98,8 @@ def parse_publishes(data: bytes, at: int, protocol: int = paho.MQTTv5) -> tuple[
 class BufferedClient(paho.Client):
     """paho's client with one callback for all messages that are available. TLS is below the buffer.
 
-    ``read_error`` is the error that has ended the last connection, if any. paho itself only reports "Unspecified error".
+    ``read_error`` is the error that has ended the last connection, if any. paho itself only reports "Unspecified error". Members
+    that are not defined here, such as ``_sock`` and ``_packet_queue``, are paho's.
     """
 
     read_error: OSError | None = None

@@ -1,6 +1,6 @@
 """Publishes MQTT messages with invalid events as dead letters, because MQTT has no response that could tell their sender.
 
-Each goes to the dead-letter topic of the table that its route names. A route maps a pattern of MQTT topics to a table.
+Each goes to the dead-letter topic of the table to which its MQTT topic is routed.
 """
 
 import secrets

@@ -1,8 +1,8 @@
 """Routes MQTT topics to the gateway's Kafka topics, and converts the payloads of their messages to events.
 
-A route is a pattern of MQTT topics with a target. Its levels, the parts between slashes, can supply fields of the events. A
-payload is a number, JSON with the fields of the target, or SenML. A route can instead name a mapping, which describes a device's
-own JSON. Sparkplug B is only recognised here, and decoded elsewhere.
+A "route" is a pattern of MQTT topics with a target. Its levels can supply fields of the events. A payload is a number, JSON with
+the fields of the target, or SenML. A route can instead name a mapping. Sparkplug B is only recognised here, and decoded
+elsewhere.
 
 `events_of_message` lets users test their routes with a recorded message, without a broker, Kafka or the registry.
 """

@@ -1,9 +1,9 @@
-"""Builds the notes of the gateway's records: the headers with which a table handles partial rows and retries correctly.
+"""Builds the "notes" of the gateway's records: the headers with which a table handles partial rows and retries correctly.
 
-One header lists the unstated columns, whose values are not the sender's: an event that is only a part of a row lacks them, or the
-gateway has filled them. The other header is the retry id, which a record needs unless the table's identity recognises its copies.
-The id follows from the event's origin, if its format says what identifies it (such as series and time), or else from the sender's
-idempotency key. All gateways compute the same id, so they share no state.
+One header lists the "unstated" columns, whose values are not the sender's: an event that is only a part of a row lacks them, or
+the gateway has filled them. The other header is the retry id, which a record needs unless the table's identity recognises its
+copies. The id follows from the event's "origin", if its format says what identifies it (such as series and time), or else from
+the sender's idempotency key. All gateways compute the same id, so they share no state.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

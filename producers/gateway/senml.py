@@ -1,7 +1,7 @@
 """Converts SenML (RFC 8428) to sensor readings, for the gateway and imports.
 
-A pack is a list of records, and each record with a value becomes one reading: an event with sensor, metric, time, value and unit.
-Base values, such as the base name ``bn`` and the base time ``bt``, apply to all later records of their pack.
+A "pack" is a list of records, and each record with a value becomes one reading. Base values, such as the base name ``bn`` and the
+base time ``bt``, apply to all later records of their pack.
 """
 
 import re

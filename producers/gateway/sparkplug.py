@@ -1,8 +1,8 @@
 """Decodes Sparkplug B messages to readings for the gateway's MQTT bridge, and keeps the state of each edge node.
 
-An edge node and each of its devices first publish a birth, which names their metrics and gives each a numeric alias. Data
-messages refer to metrics by alias, and a death ends the births. Sequence numbers reveal gaps, after which the node is asked for a
-rebirth: to publish its births again. Numbers such as 6.4 are sections of the specification.
+An edge node and each of its devices first publish a "birth", which names their metrics and gives each a numeric alias. Data
+messages refer to metrics by alias, and a "death" ends the births. Sequence numbers reveal gaps, after which the node is asked for
+a "rebirth": to publish its births again. Numbers such as 6.4 are sections of the specification.
 
 Nodes publish births and data at QoS 0 (Sparkplug 3.0, 6.4), which no broker keeps for a bridge that is away. So an
 alias is valid only while no birth can have been missed; after a reconnect or a gap, data that use aliases wait for the

@@ -1,8 +1,8 @@
 """Reads the values of Sparkplug B's metrics (Sparkplug 3.0, 6.4): scalars, arrays, data sets and templates. Pure.
 
-Each value becomes a reading (an event with sensor, metric, time and value), or an `UnparsedEvent` that says why it is none. A
-birth is the message in which a node defines the name and type of each metric; later messages may have only its numeric alias. A
-template is a metric that has other metrics as its members, whose paths are ``template/member``.
+Each value becomes a reading for the gateway's MQTT bridge, or an `UnparsedEvent` that says why it is none. A "birth" is the
+message in which a node defines the name and type of each metric; later messages may have only its numeric alias. A "template" is
+a metric that has other metrics as its members, whose paths are ``template/member``.
 """
 
 import struct

@@ -2,7 +2,7 @@
 
 Gateways and feeds share this code. Each event is validated separately, so an invalid one is rejected with a reason while the rest
 of its batch goes on. The caller passes the time, and only Avro with an unknown writer schema makes a request wait for the
-registry. Confluent framing is the 0 byte and the schema id before Avro data.
+registry.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Chooses the identity or the primary key of a table for `fluvial infer`: the columns by which a repetition is recognised.
 
-A label is a column of names or codes, and its subject is what it names, such as "customer" for ``customer_id``.
+The "subject" of a label is what it names, such as "customer" for ``customer_id``.
 
 An identity that is wrong drops events. So being unique in the rows is not enough: the columns must also be a natural
 identity, which later events will not share either. That is the id of an event, or the source and time of a reading.

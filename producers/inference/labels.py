@@ -1,8 +1,8 @@
 """Finds the columns that name the source of the rows, divide them into groups, or make a good record key.
 
-`fluvial infer` uses them for a table's key and for the groups of its first view. A label is a column of names or codes, unlike a
-measure, which has measured numbers. Its ``path`` is its name in the file or topic, and its subject is what it names, such as
-"station" for ``station_id``. The source is the label of what sends a series of rows, such as a sensor.
+`fluvial infer` uses them for a table's key and for the groups of its first view. A label's ``path`` is its name in the file or
+topic, and its "subject" is what it names, such as "station" for ``station_id``. Here, the "source" is the label of what sends a
+series of rows, such as a sensor.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """Chooses the main measure of a table, and decides how its values may be aggregated.
 
-A measure is a column of measured or counted numbers. `fluvial infer` aggregates the main one in the view that it proposes. It
-decides by the words of a column's name, its ``path``, and by the steps between consecutive values of a series.
+`fluvial infer` aggregates that measure in the view that it proposes. It decides by the words of a column's name, its ``path``,
+and by the steps between consecutive values of a series.
 """
 
 from collections.abc import Sequence

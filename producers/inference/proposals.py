@@ -1,8 +1,8 @@
 """Proposes the record key, the identity and a first view for the rows of a table, for `fluvial infer`.
 
-The first view is an example that the user can run at once. A label is a column of names or codes, and a measure one of measured
-numbers. A source is the label of what sends a series of rows, such as a sensor. A divider is a further label, such as a metric or
-a unit, without which different quantities would be added up. Rows are scheduled if they come at regular intervals.
+The first view is an example that the user can run at once. A "source" is the label of what sends a series of rows, such as a
+sensor. A "divider" is a further label, such as a metric or a unit, without which different quantities would be added up. Rows are
+"scheduled" if they come at regular intervals.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,7 @@
 """Computes the steps between the consecutive rows of a series, such as the readings of one sensor.
 
-`fluvial infer` uses them to recognise readings on a schedule, and meters whose values only rise. A series consists of the rows
-that agree in some labels, which are columns of names or codes.
+`fluvial infer` uses them to recognise readings on a schedule, and meters whose values only rise. Here, a "series" consists of the
+rows that agree in some labels.
 """
 
 from collections.abc import Sequence

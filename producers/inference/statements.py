@@ -1,7 +1,7 @@
 """The result of `fluvial infer`, and the SQL statements that declare its table and a first view of that table.
 
-The view counts rows and aggregates one measure (a column of numbers), by some columns and by time buckets of a grain, such as an
-hour. For a cumulative meter, it reads fluvial's table function ``increase`` instead of the table.
+The view counts rows and aggregates one measure, by some columns and by time buckets of a "grain", such as an hour. For a
+cumulative meter, it reads fluvial's table function ``increase`` instead of the table.
 """
 
 import re

@@ -1,7 +1,6 @@
 """The words in the names of columns by which `fluvial infer` and simulations guess what a column is.
 
-A label is a column of names or codes, and a measure one of numbers. A level is a measure that is averaged, such as a temperature,
-and not added up. A ``path`` is the name of a column.
+A "level" is a measure that is averaged, such as a temperature, and not added up. A ``path`` is the name of a column.
 """
 
 from fluvial.producers.files.column_names import AMOUNT_WORDS, remove_accents, split_words

@@ -1,11 +1,11 @@
 """The simulated rows of one table. Each is a function of the seed, its time and its round.
 
-A simulation proceeds in rounds, in each of which every table can send one row. The keys take turns, and serial numbers grow
+A simulation proceeds in "rounds", in each of which every table can send one row. The keys take turns, and serial numbers grow
 with the round, so tables agree on their values without knowing each other's rows.
 
 The `Domain` of a column gives it a role: a "key" has a few recurring values, like the ids of devices; a "serial" has a new value
-for each event, like the id of an order; a "value" is anything else. The source of a row is what it is about: its primary key, or
-else its record key. If a row fails a ``CHECK``, values are guessed until it passes, or else taken from a valid example row.
+for each event, like the id of an order; a "value" is anything else. The "source" of a row is what it is about: its primary key,
+or else its record key. If a row fails a ``CHECK``, values are guessed until it passes, or else taken from a valid example row.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

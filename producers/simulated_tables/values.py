@@ -1,7 +1,7 @@
 """Makes up values that suit the name and the type of a column, in the form in which the gateway takes them as JSON.
 
-Simulations of declared tables use this. A column's `Domain` has its name and the texts that views compare it with. A measure is a
-column of numbers, whose range is guessed from its name. A label is a text from a short list.
+Simulations of declared tables use this. A column's `Domain` has its name and the texts that views compare it with. The range of a
+measure is guessed from its name, and the text of a label comes from a short list.
 """
 
 import base64

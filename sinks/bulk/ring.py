@@ -1,7 +1,6 @@
 """Reads Cassandra's token ring, which tells a bulk load which nodes need which partitions.
 
-A bulk load streams a data file directly to the nodes. Unlike a CQL write, it has no coordinator that forwards rows, so the sink
-must send each row to all of its replicas. Gossip is the state of the cluster that the nodes exchange with each other.
+Unlike a CQL write, a bulk load has no coordinator that forwards rows, so the sink must send each row to all of its replicas.
 """
 
 from dataclasses import dataclass

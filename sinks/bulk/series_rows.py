@@ -1,8 +1,8 @@
-"""Builds an SSTable (Cassandra's data file) with rows of the catalogue of series, for a bulk load.
+"""Builds an SSTable with rows of the catalogue of series, for a bulk load.
 
-The catalogue is the table that lists each key of a view (a series) with the first and the last hour in which it has rows. Each of
-these two cells has a write timestamp of its own. That takes two statements of CQL, but only one row here. A row has fixed-size
-fields before and after the text of its series, which are built as numpy records. A vint is Cassandra's variable-length integer.
+The first and the last hour of a series each have a write timestamp of their own. That takes two statements of CQL, but only one
+row here. A row has fixed-size fields before and after the text of its series, which are built as numpy records in the format that
+`row_format` describes.
 """
 
 from typing import NamedTuple

@@ -104,6 +104,8 @@ def sort_rows(rows: pa.Table, schema: TableSchema, base: TimeBase) -> SSTable:
     pieces = pa.concat_arrays([*rows["row"].chunks, starts, pa.array([_END_OF_PARTITION], pa.large_binary())])
     sorted_partitions = partition_of_row[row_order]
     piece_counts = np.bincount(sorted_partitions) + 2
+    # Fill all places with the end marker, and then put in the start of each partition and its rows. A row is preceded by the
+    # two extra pieces of each earlier partition, and by the start of its own.
     order = np.full(piece_counts.sum(), len(pieces) - 1)
     order[np.cumsum(piece_counts) - piece_counts] = len(rows) + np.arange(len(partitions))
     order[np.arange(len(row_order)) + 2 * sorted_partitions + 1] = row_order

@@ -1,5 +1,7 @@
 """The sending side of a stream session of Cassandra 4.1 and 5.0, for one file on one connection.
 
+A bulk load (`loader`) runs such a session with each replica, to which it sends an SSTable:
+
     sink                           node
     handshake                 ─▶
                               ◀─   its version

@@ -1,7 +1,7 @@
 """`Declaration`: all that one SQL file or Python module declares, such as tables, views, functions and pipelines.
 
-The planner combines the declarations of a deployment into its catalog. A pipeline is a view that is written in Python; pipelines,
-their lookups and alert rules are translated into SQL before that.
+The planner combines the declarations of a deployment into its catalog. Pipelines, their lookups and alert rules are translated
+into SQL before that.
 """
 
 import re

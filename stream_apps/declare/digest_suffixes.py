@@ -1,8 +1,8 @@
 """Adds and removes the suffix of a digest, as in ``3b4ea414373efac6_defs_0c1d2e3f4a5b6c7d``.
 
-A digest identifies a Python function or a view's plan, so that a change of it is noticed. The suffix is a second hash, of the
-classes, dicts and other definitions that the functions use (`used_definitions`). A stored state with the same digest but no
-suffix is continued, and gets the suffix at the next checkpoint.
+The suffix is a second hash, of the classes, dicts and other definitions that Python functions use (`used_definitions`), so that
+`fluvial apply` notices an edit of these. A stored state with the same digest but no suffix is continued, and gets the suffix at
+the next checkpoint.
 """
 
 import hashlib

@@ -1,7 +1,7 @@
 """`External`: the declaration of a Kafka topic that another system writes, and of how its records become events.
 
-It is the ``source`` of a `Topic` or SQL table. The copier, a service, reads it and converts the records. This module only checks
-the declaration.
+It is the ``source`` of a `Topic` or SQL table. The copier reads it and converts the records. This module only checks the
+declaration.
 """
 
 import re

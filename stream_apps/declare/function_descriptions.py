@@ -43,7 +43,7 @@ class FunctionDescriber:
         self._path: list[int] = []
 
     def describe(self, function: Any) -> Any:
-        """Return the arguments, the syntax tree and the values of a function.
+        """Return a function's argument names, its syntax tree, the values of the outer variables that it uses, and its defaults.
 
         Raises:
             PipelineError: its source cannot be read.

@@ -1,4 +1,4 @@
-"""What the loading and planning of declarations need for pipelines, the views that are written in Python.
+"""What the loading and planning of declarations need for pipelines.
 
 `translate_declarations` turns them into SQL, and only imports the translation if there are any. `is_same_declaration` recognizes
 a module that is both imported by a program and loaded as a file. `check_lookup_pseudonyms` checks that a lookup (a table of

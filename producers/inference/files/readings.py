@@ -1,9 +1,9 @@
 """Suggests an import command for files whose columns the user has not mapped to the fields of sensor readings.
 
-A reading has a sensor, a time, a metric and a value. The columns are classified as for `fluvial infer`: a measure has measured
-numbers, and a label has names or codes. A long file has one column with the metric and one with the value (``--map``). Any other
-has a column for each metric (``--melt``). A shape is a set of options that divides the file into rows, such as ``--explode``.
-Each suggestion is tried on the first rows with the checks of an import.
+A reading needs a sensor, a time, a metric and a value. The columns are classified into measures and labels as for
+`fluvial infer`. A "long" file has one column with the metric and one with the value (``--map``). Any other has a column for each
+metric (``--melt``). A "shape" is a set of options that divides the file into rows, such as ``--explode``. Each suggestion is
+tried on the first rows with the checks of an import.
 """
 
 import re

@@ -1,8 +1,8 @@
 """Infers a SQL table for files, with its types, time and keys, a first view, and the options that their import needs.
 
 `fluvial infer` uses `infer_table`. An import uses `suggest_table` and `describe_content` for the hints of its errors. A
-``request`` has the options of an import, a ``path`` is the name of a column in the files, and a label is a column of names or
-codes. Rows with a time become a table of events. Other rows get a primary key if a column is clearly their id.
+``request`` has the options of an import, and a ``path`` is the name of a column in the files. Rows with a time become a table of
+events. Other rows get a primary key if a column is clearly their id.
 """
 
 import shlex

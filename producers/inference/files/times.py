@@ -1,7 +1,7 @@
 """Chooses the columns of a file that hold the time of its events, and the format and zone in which they are read.
 
 `fluvial infer` and the suggestions of an import use this. A time may be in one column, or in several that are joined, such as a
-date and a time of day (here called a clock). Candidates are found in a sample of the rows, and then tried on all rows.
+date and a time of day (here called a "clock"). Candidates are found in a sample of the rows, and then tried on all rows.
 """
 
 import re

@@ -1,8 +1,8 @@
 """Infers an external table and a first view for `fluvial infer`, from a sample of a topic's records.
 
-Records are decoded to documents (dicts), and each dotted path with values becomes a field. The kind of a field is a SQL type. The
-kind of the topic says whether it has events, or versions of keys or other changes. The table is finally tried on the sample with
-the copier's conversion.
+Records are decoded to documents, and each dotted path with values becomes a field. The kind of a field is a SQL type. The kind of
+the topic says whether it has events, or versions of keys or other changes. The table is finally tried on the sample with the
+copier's conversion.
 
 A file shows all of its values, but a sample does not. So types are wider here, and a few broken records do not decide one.
 """

@@ -1,7 +1,4 @@
-"""``fluvial audit`` and ``fluvial ledger``: check that every record is accounted for, and that the rows of views are right.
-
-The *ledger* is the workers' count of what became of each record. ``ledger`` prints it, and ``audit`` compares it with Kafka.
-"""
+"""``fluvial audit`` and ``fluvial ledger``: check that every record is accounted for, and that the rows of views are right."""
 
 import json
 from dataclasses import asdict

@@ -1,8 +1,7 @@
 """What ``fluvial audit`` prints about the ledger, the rows of views, and the copies of external topics.
 
-The *ledger* counts what became of each record that a table or view has read; its key in the JSON is ``books``. A *copy* is the
-topic into which the copier converts an external topic, its "source". A view's "doubts" are the reasons why the audit cannot tell
-whether its rows are right.
+In the JSON, the ledger has the key ``books``. A view's "doubts" are the reasons why the audit cannot tell whether its rows are
+right.
 """
 
 import json

@@ -1,8 +1,8 @@
 """``fluvial plan`` and ``fluvial apply``: change the tables and views of a deployment.
 
-This module has the options, the questions and the output; `fluvial.operations.apply` does the work. ``fluvial up`` and ``fluvial
-storage restore`` reuse its functions. A `Protection` says whether a snapshot can undo the losses of a plan. A *partial* plan is
-only a first part, after which ``apply`` plans again. A "conversion" turns the pipelines of an earlier release into views.
+This module has the options, the questions and the output; `fluvial.operations.apply` does the work. ``fluvial up`` and
+``fluvial storage restore`` reuse its functions. A `Protection` says whether a snapshot can undo the losses of a plan. A "partial"
+plan is only a first part, after which ``apply`` plans again. A "conversion" turns the pipelines of an earlier release into views.
 """
 
 import json

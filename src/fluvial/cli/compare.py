@@ -1,8 +1,7 @@
 """``fluvial compare``: shows what an edit of a view would do to its rows and alerts, without applying it.
 
-`fluvial.operations.compare` computes the preview, and this module formats it. *Frozen* rows are the results of events that have
-expired. In the output, LOSES lists what the edit would destroy, and NEEDS what `fluvial apply` requires before it accepts the
-edit.
+`fluvial.operations.compare` computes the preview, and this module formats it. In the output, LOSES lists what the edit would
+destroy, and NEEDS what `fluvial apply` requires before it accepts the edit.
 """
 
 import json

@@ -1,8 +1,7 @@
 """``fluvial dead-letters``: list, show, redrive and discard the records that could not be processed.
 
-A dead letter is "open" until it is redriven (sent again) or discarded; either is recorded as its "resolution". A *bad range* is a
-stretch of so many invalid records that a service has paused the partition, and "passing" it lets the service go on. This module
-has the options and the output; `fluvial.deployment.dead_letters` does the work.
+A dead letter is "open" until it is redriven or discarded. "Passing" a bad range lets the paused service go on. This module has
+the options and the output; `fluvial.deployment.dead_letters` does the work.
 """
 
 import json

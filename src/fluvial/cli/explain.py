@@ -1,8 +1,7 @@
 """``fluvial explain``: prints the declared tables with their topics, and the plans of the views.
 
 Everything is first described as plain dicts, which are printed as JSON or formatted as text. This module describes the topics and
-tables, and `explain_views` the views, saved queries and macros. A topic's "source" is the external topic that is copied into it,
-and "notices" are warnings about the declarations.
+tables, and `explain_views` the views, saved queries and macros. "Notices" are warnings about the declarations.
 """
 
 import json

@@ -1,8 +1,7 @@
 """What ``fluvial explain`` says about views, saved queries and macros.
 
 Each ``describe_…`` function returns plain dicts, which are the JSON output, and the matching ``format_…`` function turns one into
-lines of text. A *step* is a node of a view's plan, numbered from 1. *Frozen* steps and totals are what a view keeps of events
-that have expired. A *saved query* is a ``CREATE VIEW`` that stores nothing.
+lines of text. The steps of a view are its nodes, numbered from 1.
 """
 
 from collections.abc import Collection, Sequence

@@ -1,6 +1,6 @@
 """Formats the preview of ``fluvial import --dry-run``: the first events as a table, and a line for each series.
 
-A *series* is all events with the same names, such as one metric of one sensor.
+Here, a "series" is all events with the same names, such as one metric of one sensor.
 """
 
 import json

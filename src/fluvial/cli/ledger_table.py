@@ -1,6 +1,6 @@
 """The table of the ledger, as ``fluvial ledger``, ``audit`` and ``status --all`` print it.
 
-The ledger counts what became of every record that a table or view has read. It "adds up" if each record has exactly one outcome.
+The ledger "adds up" if each record has exactly one outcome.
 """
 
 from collections import Counter

@@ -1,8 +1,7 @@
 """Commands that read results: ``fluvial query``, ``plot``, ``tables`` and ``series``.
 
-All read the Cassandra tables of views, so "table" here means a view's table. A *series* is the rows of one key, and the
-"catalogue" lists the keys that have rows. In a chart, the "band" is the area between the columns min and max. ``fluvial sql``
-reuses the options and functions for output formats.
+All read the Cassandra tables of views, so "table" here means a view's table. In a chart, the "band" is the area between the
+columns min and max. ``fluvial sql`` reuses the options and functions for output formats.
 """
 
 import shlex

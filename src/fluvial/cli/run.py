@@ -1,8 +1,8 @@
 """The commands that run services: ``worker``, ``sink``, ``run``, ``copier``, ``gateway`` and ``api``.
 
 Each loads the settings and the applied declarations, and calls `fluvial.services`. With ``--processes`` or ``--serve``, the
-command becomes a "supervisor", which starts further fluvial commands as child processes. A "bounded" run stops at the present end
-of the log. "Accepted gaps" are the deleted records that ``--from-available`` allows a service to skip.
+command becomes a "supervisor", which starts further fluvial commands as child processes. A bounded run stops at the present end
+of the log, and ``--from-available`` accepts gaps.
 """
 
 import logging

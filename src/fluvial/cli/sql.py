@@ -1,7 +1,7 @@
 """``fluvial sql``: runs the given statements over tables and views, or reads them at a prompt.
 
 A single query takes a short path, which imports little. A "script" is a text that may write or may have several statements, and
-goes to `ScriptRunner`. Queries run in a "sandbox", a separate DuckDB process, which is started early to hide its start-up time.
+goes to `ScriptRunner`. The sandbox for queries is started early to hide its start-up time.
 """
 
 import re

@@ -1,8 +1,6 @@
 """``fluvial storage``: find, verify, back up and restore the files of tables and views.
 
-The *storage* is the directory or object store of ``storage.url``. A *snapshot* is a restorable state of all tables and views in
-it, and a "backup" is another folder with copies of snapshots and their files. A "list" is the JSON file that names the files of a
-table's partition. This module has the options and the output; `fluvial.operations` does the work.
+This module has the options and the output; `fluvial.operations` does the work. A "list" is a table list.
 """
 
 import sys

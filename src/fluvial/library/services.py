@@ -1,7 +1,7 @@
 """Runs the worker, the sink and any copiers for the class `Fluvial`, as ``fluvial run`` does for the command line.
 
-Unlike the command, it is stopped by cancelling its task, and restarts without a new process. Each change by ``fluvial apply`` is
-a "revision". The `Reloader` lets the services follow a revision while they run, or asks for a restart if they cannot.
+Unlike the command, it is stopped by cancelling its task, and restarts without a new process. The `Reloader` lets the services
+follow a revision of the deployment record while they run, or asks for a restart if they cannot.
 """
 
 import asyncio

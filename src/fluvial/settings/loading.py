@@ -1,7 +1,6 @@
 """Merges the settings from the local cluster, fluvial.toml, the environment and the command line, and validates them.
 
-Later sources in this list override earlier ones. The "local cluster" is the one that `fluvial up` runs in a project's folder. Its
-file ``cluster.json`` has the addresses of its servers.
+Later sources in this list override earlier ones. The addresses of the local cluster are in its file ``cluster.json``.
 """
 
 import json

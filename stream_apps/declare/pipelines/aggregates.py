@@ -1,7 +1,7 @@
-"""The built-in aggregates, which declare the columns of a pipeline (a windowed view that is written in Python).
+"""The built-in aggregates, which declare the columns of a pipeline.
 
-The classes only hold and check arguments; `translation.formulas` and `translation.joined_parts` write their SQL. A rollup is a
-pipeline that reads the rows of another. In the short form, a pipeline names its aggregates by words such as "top".
+The classes only hold and check arguments; `translation.formulas` and `translation.joined_parts` write their SQL. A "rollup" is a
+pipeline that reads the rows of another. In the "short form", a pipeline names its aggregates by words such as "top".
 """
 
 import dataclasses

@@ -1,7 +1,7 @@
 """Declarations of alert rules: a condition on a column of a pipeline's final rows, or on the silence of a key.
 
-A pipeline is a windowed view that is written in Python, and its row is final shortly after the window has ended. The classes here
-only hold and check arguments; `translation.rules` turns a rule into an alert view.
+A row is "final" shortly after its window has ended. The classes here only hold and check arguments; `translation.rules` turns a
+rule into an alert view.
 """
 
 import math

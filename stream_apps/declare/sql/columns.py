@@ -1,7 +1,7 @@
 """Reads the columns and constraints of ``CREATE TABLE``, in the dialects of DuckDB, PostgreSQL and MySQL.
 
 The functions consume tokens from a `Cursor`, and note what they find in a `TableDraft`. Types and expressions stay tokens until
-`constraints` resolves the draft. A habit is syntax of another system, which is refused with a hint on what to write.
+`constraints` resolves the draft. A "habit" is syntax of another system, which is refused with a hint on what to write.
 """
 
 from fluvial.stream_apps.declare.sql import mysql

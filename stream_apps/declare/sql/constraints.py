@@ -1,8 +1,8 @@
 """Turns the draft of a table into a `SqlTable` with its columns, defaults, primary key and checks.
 
-A draft is what ``CREATE TABLE`` and later statements have said, with types and expressions still as tokens. Its unclear names are
-those in parts that were refused; a mention of one is not reported again. The module also writes the warnings about what fluvial
-accepts but does not enforce, such as UNIQUE, or a DEFAULT that depends on the clock or other outside state.
+A "draft" is what ``CREATE TABLE`` and later statements have said, with types and expressions still as tokens. Its "unclear" names
+are those in parts that were refused; a mention of one is not reported again. The module also writes the warnings about what
+fluvial accepts but does not enforce, such as UNIQUE, or a DEFAULT that depends on the clock or other outside state.
 """
 
 import re

@@ -1,7 +1,7 @@
 """The data classes for what SQL files declare: tables that producers write, views over them, and macros.
 
 The parser in this package creates them, and the planner reads them. `Location` is a place in a file, for error messages. The
-table of a view is its Cassandra table. A digest is the hash by which a change of a view's plan is detected.
+table of a view is its Cassandra table.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Reads the expressions of ``CHECK`` and ``DEFAULT``, also as PostgreSQL prints them.
 
-A check becomes a condition in DuckDB's dialect, and a default is evaluated once, to a constant. Outside state is whatever an
-expression could read besides its row: the clock, chance or the database. Named types are those of ``CREATE TYPE``.
+A check becomes a condition in DuckDB's dialect, and a default is evaluated once, to a constant. "Outside state" is whatever an
+expression could read besides its row: the clock, chance or the database. "Named types" are those of ``CREATE TYPE``.
 """
 
 import base64

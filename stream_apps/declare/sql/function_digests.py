@@ -34,7 +34,11 @@ def digest_function(implementation: Callable[..., Any], source: FunctionType, si
 
 
 class _ApplicationDescriber(FunctionDescriber):
-    """Follows the code of one application: the function's own file or package, and the files beside it."""
+    """Follows the code of one application: the function's own file or package, and the files beside it.
+
+    The base class `FunctionDescriber` only follows the functions and classes of one module. The methods here extend that to all
+    modules for which `is_own` is true.
+    """
 
     def __init__(self, source: FunctionType) -> None:
         super().__init__()

@@ -1,6 +1,6 @@
 """Asks DuckDB what the parser of declarations must know: its functions, keywords, types, string literals and query syntax.
 
-Mistakes raise a `PipelineError` with their location in the file. If the text matches a habit, which is syntax of another SQL
+Mistakes raise a `PipelineError` with their location in the file. If the text matches a "habit", which is syntax of another SQL
 system, the hint says what to write instead.
 """
 

@@ -1,6 +1,6 @@
 """Reads ``CREATE MACRO``, which DuckDB also calls ``CREATE FUNCTION``.
 
-A macro has one or more forms, which are overloads with different numbers of arguments. The body of each is kept as a SELECT, so
+A macro has one or more "forms", which are overloads with different numbers of arguments. The body of each is kept as a SELECT, so
 that DuckDB can check its syntax. Named types, those of ``CREATE TYPE``, are replaced by their definitions in parameters.
 """
 

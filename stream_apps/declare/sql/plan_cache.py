@@ -3,8 +3,8 @@
 A file is named by a digest of all that its plan depends on: the inputs, fluvial's code, and the versions of DuckDB and Python.
 So it cannot be outdated, and can be deleted at any time. Loading a pickle can run code, so the folder is private to the user.
 
-Declarations and the plans of other views are not copied into a file. It refers to the caller's shared objects, which keep
-their identity and have the present line numbers.
+Declarations and the plans of other views are not copied into a file. It refers to the caller's "shared" objects, which keep their
+identity and have the present line numbers.
 """
 
 import hashlib

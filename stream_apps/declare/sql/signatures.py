@@ -1,4 +1,4 @@
-"""Reads the SQL types of a Python function from its annotations."""
+"""Reads the SQL types of a Python function from its annotations, so that ``@fluvial.function`` can declare it to DuckDB."""
 
 import inspect
 import sys

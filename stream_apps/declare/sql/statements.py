@@ -1,8 +1,8 @@
 """The parser of SQL declarations: reads a text of statements that create tables, views and macros.
 
 Views and their options are read here; `table_statements` and `macros` read the rest. A query is only checked for its syntax, and
-is kept as text for the planner. A saved query is a view without ``MATERIALIZED``. After a mistake, the parser continues with the
-next statement, so that one error reports all mistakes.
+is kept as text for the planner. After a mistake, the parser continues with the next statement, so that one error reports all
+mistakes.
 """
 
 import re

@@ -1,8 +1,7 @@
 """Reads ``CREATE TABLE``, and checks its options against its columns.
 
 `read_table` fills a draft, in which types and expressions are still tokens. At the end of the file, `finish_table` turns the
-draft into a `SqlTable`. A table with a primary key is a changing table, and any other is a table of events. An external table is
-copied from its source, a topic of another system. Change data are the records of Debezium.
+draft into a `SqlTable`.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""The tokens of a SQL text, as DuckDB finds them, and a cursor that reads them."""
+"""The tokens of a SQL text, as DuckDB finds them, and the `Cursor` with which the parsers of this package read them."""
 
 import re
 from collections.abc import Iterator, Sequence

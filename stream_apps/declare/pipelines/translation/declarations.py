@@ -1,7 +1,7 @@
 """Replaces the pipelines, lookups and alert rules of declarations by SQL, Python functions and topics.
 
-A pipeline (a windowed view in Python) becomes a materialized view, a lookup (versioned master data) a table with a primary key,
-and an alert rule an alert view. The other modules of this package write the SQL, which is then parsed like a user's.
+A pipeline becomes a materialized view, a lookup (versioned master data) a table with a primary key, and an alert rule an alert
+view. The other modules of this package write the SQL, which is then parsed like a user's.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

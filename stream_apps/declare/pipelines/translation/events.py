@@ -1,9 +1,8 @@
 """Writes the SQL that leads from a pipeline's source to the events that it aggregates.
 
-Each step is one ``WITH`` query of the pipeline's view. In this order, the steps join a second topic, explode a list, join
-lookups, filter, compute fields, drop invalid and repeated events, and assign sessions. A lookup is a table with versions of
-master data. The identity is the fields by which a repeated event is recognised. A `Relation` is the result so far, and its
-tiebreakers order events with equal times.
+Each "step" is one ``WITH`` query of the pipeline's view. In this order, the steps join a second topic, explode a list, join
+lookups, filter, compute fields, drop invalid and repeated events, and assign sessions. A "lookup" is a table with versions of
+master data. A `Relation` is the result so far, and its "tiebreakers" order events with equal times.
 """
 
 from collections.abc import Collection

@@ -1,7 +1,7 @@
 """Writes the SQL of a pipeline's aggregates that read only the events of their own window.
 
-A rollup is a pipeline that reads the rows of another. Some results cannot be combined from those of smaller windows, such as
-means. The source then also provides states, such as a count and a sum, which the rollup merges. Aggregates that users define in
+A "rollup" is a pipeline that reads the rows of another. Some results cannot be combined from those of smaller windows, such as
+means. The source then also provides "states", such as a count and a sum, which the rollup merges. Aggregates that users define in
 Python collect their events in a list, and pass it to generated functions.
 """
 

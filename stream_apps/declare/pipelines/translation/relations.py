@@ -1,7 +1,7 @@
 """The building blocks of the SQL that is written for pipelines: relations, their fields, names and intervals.
 
-A pipeline's events pass through a chain of ``WITH`` queries, called steps. A `Relation` is the result of one step, and knows the
-steps before it. A `Field` knows its SQL type, and how to convert it to the plain type in which Python code gets it.
+A pipeline's events pass through a chain of ``WITH`` queries, called "steps". A `Relation` is the result of one step, and knows
+the steps before it. A `Field` knows its SQL type, and how to convert it to the plain type in which Python code gets it.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Finds all pipelines of some declarations, and the topics and tables that they read.
 
-A pipeline's source is a table of SQL, a `Topic`, or another pipeline, its upstream. A topic can be declared several times, by
-different pipelines. `Sources` merges these declarations, here called statements, finds the Avro schema, and derives the topic's
+A pipeline's source is a table of SQL, a `Topic`, or another pipeline, its "upstream". A topic can be declared several times, by
+different pipelines. `Sources` merges these declarations, here called "statements", finds the Avro schema, and derives the topic's
 table.
 """
 

@@ -1,7 +1,7 @@
 """Writes the ``CREATE MATERIALIZED VIEW`` statement of a pipeline, from the parts that the other modules here provide.
 
-Steps are its ``WITH`` queries. A rollup is a pipeline that reads the rows of another, its upstream. To combine columns such as
-means, a rollup merges their states: hidden columns such as a count and a sum.
+"Steps" are its ``WITH`` queries. A "rollup" is a pipeline that reads the rows of another, its "upstream". To combine columns such
+as means, a rollup merges their "states": hidden columns such as a count and a sum.
 
 Input:  Pipeline(ORDERS, key="store", window=Tumbling(HOUR), aggregates={"revenue": Sum("amount")}, table="store_hour")
 Output: CREATE MATERIALIZED VIEW store_hour WITH (key = 'store', …) AS
