@@ -1,4 +1,12 @@
-"""The compiled loops of `fluvial.sinks.rows`."""
+"""The compiled loops with which `fluvial.sinks.rows` turns the columns of a sink's records into CQL batches.
+
+`group_spans` finds the rows with the same partition key or primary key. Rows are then assembled a column at a time: `add_lengths`
+adds up the size of each row, the caller allocates one buffer, and `put_cells` appends a column's cell to each row. `put_lists`
+encodes the cells of a list column before that. Finally, `cut_batches` divides the rows into batches.
+
+``buffer``, ``start`` and ``length`` are the arrays of `Spans`. A cell with a negative length, such as `UNSET`, has no bytes.
+``rows`` has the indexes of the chosen cells, in the order of the output.
+"""
 
 import numpy as np
 
@@ -16,14 +24,17 @@ UNSET = -2
 
 @brief_kernel
 def add_lengths(size, length, rows):
-    """Add the bytes of one cell per row to ``size``."""
+    """Add the length of the cell ``rows[i]`` to ``size[i]``, the size of output row i."""
     for i in range(len(rows)):
         size[i] += max(length[rows[i]], 0)
 
 
 @brief_kernel
 def put_cells(out, at, buffer, start, length, rows, length_bytes, tail):
-    """Write one cell per row at ``at`` (length, bytes, ``tail`` zero bytes) and advance ``at``."""
+    """Write the cell ``rows[i]`` to ``out`` at the position ``at[i]``, and advance that position to the end of the cell.
+
+    Each cell is preceded by its big-endian length in ``length_bytes`` bytes (0, 2 or 4), and followed by ``tail`` zero bytes.
+    """
     for i in range(len(rows)):
         row = non_negative(rows[i])
         a, n, p = non_negative(start[row]), length[row], non_negative(at[i])
@@ -47,7 +58,10 @@ def put_cells(out, at, buffer, start, length, rows, length_bytes, tail):
 
 @kernel
 def put_lists(out, at, offsets, buffer, start, length):
-    """Write one list cell per row at ``at``: int32 count, then each item with its int32 length."""
+    """Write list i to ``out`` at ``at[i]``: the number of items as an int32, and then each item after its int32 length.
+
+    The items of list i are the spans from ``offsets[i]`` to ``offsets[i + 1]``.
+    """
     for i in range(len(offsets) - 1):
         p, count = at[i], offsets[i + 1] - offsets[i]
         for b in range(4):
@@ -65,7 +79,11 @@ def put_lists(out, at, offsets, buffer, start, length):
 
 @kernel
 def group_spans(buffer, start, length, groups, table):
-    """Fill ``groups``, and return their number. ``table`` is an empty hash table: −1, a power of two times."""
+    """Give equal spans the same number in ``groups``, counted from 0 by first appearance. Return the number of groups.
+
+    ``table`` is working memory for a hash table (FNV-1a with linear probing), which holds the first span of each group. It must
+    be filled with −1, and its length must be a power of two that exceeds the number of spans.
+    """
     mask = len(table) - 1
     count = 0
     for i in range(len(start)):
@@ -96,10 +114,14 @@ def group_spans(buffer, start, length, groups, table):
 
 @brief_kernel
 def cut_batches(sizes, owners, starts, max_rows, row_overhead, edges):
-    """Fill ``edges`` with the first row of each batch and the number of all rows; return the number of batches.
+    """Divide rows that are ordered by Cassandra partition into CQL batches, and return the number of batches.
 
-    Partitions have ``sizes`` rows each, and are divided into chunks of ``max_rows``. Consecutive small chunks of the same owner
-    share a batch. Row i has the bytes from ``starts[i]`` to ``starts[i + 1]``, and ``row_overhead`` more in a mutation.
+    ``edges`` gets the first row of each batch, followed by the number of all rows. Partition p has ``sizes[p]`` rows, and
+    ``owners[p]`` is the number of a replica that stores it. Row i has the bytes from ``starts[i]`` to ``starts[i + 1]``, and
+    ``row_overhead`` more in a mutation.
+
+    Each partition is cut into "chunks" of at most ``max_rows``. Consecutive chunks for the same replica share a batch, within the
+    limits `SHARED_PARTITIONS` and `SHARED_BYTES`.
     """
     batches = row = chunks = batch_bytes = 0
     owner = -1

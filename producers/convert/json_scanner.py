@@ -1,8 +1,13 @@
-"""A compiled loop that finds the values at some paths in JSON objects (RFC 8259), for the gateway and for external topics.
+"""A compiled scanner that finds the values at some paths in JSON objects (RFC 8259), without a Python object for each.
 
-It gives up on a record that is invalid or unusual, and continues with the next; Python's parser then says what is wrong. Its
-functions take the position of a token in ``data``, and return the position after it, or `OTHER`. Each record is followed by a 0
-byte, which no token contains, so they need not check for its end.
+The gateway reads NDJSON with it, and the copier the records of external topics. A caller turns its paths into a `PathTree` with
+`build_tree` once, and then calls `scan_json` for each batch. The scanner gives up on a record that is invalid or "unusual", and
+continues with the next one. The caller passes such records to Python's parser, which also says what is wrong.
+
+`_scan_records` calls `_record` for each record. That walks through the JSON and the tree together: `_member` reads a name and
+finds its node, and `_scalar` reads a value. These functions take the position ``at`` of a token in ``data``. Their first result
+is the position after it, or `OTHER` if they give up. Each record is followed by a 0 byte, which no token contains, so they need
+not check for its end.
 """
 
 from collections.abc import Sequence
@@ -110,7 +115,10 @@ def build_tree(paths: Sequence[tuple[str, ...]]) -> PathTree:
 
 
 def scan_json(records: Spans, tree: PathTree, max_items: int) -> tuple[ScanOutput, Spans]:
-    """Return the values of the records that are not null, and the items of their lists. Beyond ``max_items``, they are unusual.
+    """Return what the records have at the paths of ``tree``, and the texts of the items of their lists.
+
+    A record with a negative length is null, and is skipped. The lists of all records may have ``max_items`` items together, and a
+    record that exceeds this is unusual.
 
     This changes the buffer: escapes are replaced, and so is the byte after each record, which must exist.
     """
@@ -136,7 +144,11 @@ def scan_json(records: Spans, tree: PathTree, max_items: int) -> tuple[ScanOutpu
 def _scan_records(
     data: U8, start: I64, length: I64, tree: PathTree, stack: I64, last_record: I64, out: ScanOutput
 ) -> int:
-    """Fill ``out``, and return the number of items. ``last_record`` has the record in which each node last occurred."""
+    """Scan each record that is not null into ``out``, and return the number of list items that were found.
+
+    ``stack`` and ``last_record`` are working memory. The first has the state of the enclosing objects and lists. The second has
+    the record in which each node of the tree last occurred, which reveals a repeated name.
+    """
     last_record[:] = -1
     items = 0
     for record in range(len(start)):
@@ -155,7 +167,11 @@ def _scan_records(
 
 @inlined
 def _record(data, at, tree, stack, last_record, out, record, items):
-    """Also skips the spaces after the object, and returns the new number of items."""
+    """Scan one record, and write the values at the tree's paths into ``out``.
+
+    Each turn of the loop handles one member or one closing bracket. ``items`` counts the list items in ``out``. Return the
+    position after the object and any spaces, and the new number of items.
+    """
     if data[at] != _OPEN_OBJECT:
         return OTHER, items
     # Of the innermost open object or list: its node, its bracket, its members so far, and its path if it is a list.
@@ -209,6 +225,7 @@ def _record(data, at, tree, stack, last_record, out, record, items):
 
 @inlined
 def _put_container(out, record, path, list_path, kind, first_item):
+    """Note an object or list as the value of ``path``, and as an item of the list at ``list_path``. Both may be `NO_PATH`."""
     if path >= 0:
         _put_value(out, record, path, LIST if kind == ARRAY else OBJECT, kind, first_item, 0)
     if list_path >= 0:
@@ -226,7 +243,10 @@ def _put_value(out, record, path, shape, kind, start, length):
 
 @inlined
 def _member(data, at, tree, parent, bracket, position):
-    """Skip what precedes the next value in an open object or list. Also returns the node of that value."""
+    """Skip the comma and the name before the value number ``position`` of an open object or list, whose node is ``parent``.
+
+    Return where the value begins, and its node. That is `NO_NODE` if no path leads to or through the value.
+    """
     if position:
         if data[non_negative(at)] != _COMMA:
             return OTHER, NO_NODE
@@ -259,7 +279,7 @@ def _member(data, at, tree, parent, bracket, position):
 
 @inlined
 def _scalar(data, at):
-    """Also returns the type, start and length of the value, and its number if it is `LONG`."""
+    """Read a scalar or null. Return the position after it, its type, the start and length of its text, and a `LONG`'s value."""
     if data[at] == _QUOTE:
         end, start, length = _text(data, at)
         return end, TEXT, start, length, 0
@@ -283,7 +303,7 @@ def _scalar(data, at):
 
 @inlined
 def _number(data, at):
-    """Also returns whether the number has neither a fraction nor an exponent."""
+    """Return the position after a number, and whether it has neither a fraction nor an exponent."""
     if data[at] == _MINUS:
         at += 1
     end_of_integer = at = at + 1 if data[at] == _ZERO else _digits(data, at)
@@ -316,7 +336,10 @@ def _digits(data, at):
 
 @inlined
 def _text(data, at):
-    """Also returns start and length of the text. Its characters are never longer than their escapes."""
+    """Read a string. Return the position after it, and the start and length of its text.
+
+    Escapes are replaced in place, which is possible because a character is never longer than its escape.
+    """
     if data[at] != _QUOTE:
         return OTHER, 0, 0
     start = at = at + 1
@@ -342,7 +365,7 @@ def _text(data, at):
 
 @internal
 def _escape(data, at):
-    """Also returns the code point. A surrogate is only accepted in a pair."""
+    """Return the position after an escape, and its code point. A surrogate is only accepted in a pair."""
     if _ESCAPED[data[at + 1]]:
         return at + 2, np.int64(_ESCAPED[data[at + 1]])
     unit = _code_unit(data, at)

@@ -1,4 +1,9 @@
-"""Compiled parsers of ISO 8601 times and epoch numbers. They are exact: no value is converted to a float."""
+"""Compiled parsers of ISO 8601 times and epoch numbers, with which all producers convert columns of texts to times.
+
+`parse_times` is the entry. It passes each text to `_epoch` if it is a number, and otherwise to `_iso`, which ends with `_zone`.
+These read ``buffer[at:end]``, and compare its bytes with ASCII codes. They are exact: no value is converted to a float. An
+"epoch" here is a number that counts from 1970.
+"""
 
 import numpy as np
 
@@ -8,7 +13,9 @@ from fluvial.base.formats.columnar.records import I64, U8, Mask
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
 
+# The status of a text: an exact moment, a time without a zone, invalid, null or blank, or a number that is no plausible epoch.
 INSTANT, LOCAL, BAD, NULL, UNCLEAR = 0, 1, 2, 3, 4
+# The values of ``power``: an epoch counts in units of 10^−power seconds, or its size decides the unit.
 SECONDS, MILLIS, MICROS, NANOS, BY_SIZE = 0, 3, 6, 9, -1
 
 # Without a specified unit, numbers below these limits are seconds, milliseconds and microseconds; others nanoseconds.
@@ -27,6 +34,7 @@ def _digits(buffer, at, end):
 
 @kernel
 def _number(buffer, at, end):
+    """Return the value of a run of digits."""
     value = np.int64(0)
     for i in range(at, end):
         value = value * 10 + (np.int64(buffer[i]) - 48)
@@ -79,7 +87,7 @@ def plausible_epochs(second: I64, power: I64) -> Mask:
 
 @kernel
 def _epoch(buffer, at, end, power, per_second):
-    """Return (value, status) of a number of seconds · 10^−power since the epoch, rounded down."""
+    """Parse a number in units of 10^−``power`` seconds. Return its time in 1/``per_second`` s, rounded down, and its status."""
     negative = buffer[at] == 45
     if buffer[at] == 45 or buffer[at] == 43:
         at += 1
@@ -109,7 +117,7 @@ def _epoch(buffer, at, end, power, per_second):
     if second > 8_000_000_000_000:
         return 0, BAD
     if negative:
-        nano += 1 if left else 0
+        nano += 1 if left else 0  # decimals beyond nanoseconds were dropped, and the result must be rounded down
         second = -second
         if nano > 0:
             second -= 1
@@ -139,7 +147,7 @@ def _pair(buffer, at, end):
 
 @kernel
 def _zone(buffer, at, end):
-    """Return (offset in seconds, status) of the zone after a time of day."""
+    """Parse what follows a time of day. Return the offset of its zone from UTC in seconds, and the status of the time."""
     while at < end and buffer[at] == 32:
         at += 1
     if at == end:
@@ -169,7 +177,7 @@ def _zone(buffer, at, end):
 
 @kernel
 def _iso(buffer, at, end, per_second):
-    """Return (value, status) of ``YYYY-MM-DD`` with an optional time of day and zone."""
+    """Parse ``YYYY-MM-DD`` with an optional time of day and zone. Return its time in 1/``per_second`` s, and its status."""
     if end - at < 10 or _digits(buffer, at, at + 4) != at + 4 or buffer[at + 4] != 45 or buffer[at + 7] != 45:
         return 0, BAD
     year, month, day = _number(buffer, at, at + 4), _pair(buffer, at + 5, end), _pair(buffer, at + 8, end)

@@ -1,7 +1,8 @@
-"""Decimals, dates and UUIDs in their usual forms, converted a column at a time.
+"""Converts decimals, dates and UUIDs in their usual forms a column at a time, so that producers need no call for each value.
 
-This is a shortcut for `store_scalar`, which defines what a value means. It leaves all other forms to that function, and also
-the values that do not fit, for which it has the reasons.
+`sql_columns` tries this shortcut first. It passes the remaining values to `store_scalar`, which defines what a value means, and
+has the reasons for those that do not fit. Each ``_convert_…`` function returns the column as the Avro encoder takes it, and which
+rows it has converted. In `Spans`, a length of −1 means null.
 """
 
 from collections.abc import Sequence
@@ -36,7 +37,10 @@ _UNUSUAL = "?"
 
 
 def convert_usual_values(cells: pa.Array | list[Any], sql_type: SqlType) -> tuple[Column, Mask] | None:
-    """Return a column, and which of its rows are converted; the others are null. None: there is no shortcut for these."""
+    """Return a column, and which of its rows are finished. The others are null, and the caller must convert them.
+
+    Null cells count as finished. Return None if there is no shortcut for this type or these cells.
+    """
     if not sql_type.is_decimal and sql_type.name not in ("DATE", "UUID"):
         return None
     try:
@@ -113,7 +117,7 @@ def _convert_decimals(values: pa.Array, sql_type: SqlType) -> tuple[Column, Mask
     if pa.types.is_decimal128(values.type) and values.type.scale == sql_type.scale:
         low, high = np.frombuffer(values.buffers()[1], np.int64, 2 * len(values), 16 * values.offset).reshape(-1, 2).T
         digits = low
-        is_number = find_valid(values) & (high == low >> 63)
+        is_number = find_valid(values) & (high == low >> 63)  # the upper 64 bits only repeat the sign
     elif (texts := _as_number_texts(values)) is not None:
         digits = np.zeros(len(texts), np.int64)
         is_number = np.zeros(len(texts), np.bool_)
@@ -123,6 +127,7 @@ def _convert_decimals(values: pa.Array, sql_type: SqlType) -> tuple[Column, Mask
     assert sql_type.bounds is not None
     least, greatest = sql_type.bounds
     is_number &= (digits >= max(least, -_DECIMAL_LIMIT)) & (digits <= min(greatest, _DECIMAL_LIMIT))
+    # Avro stores a decimal as a big-endian integer of variable length, so each span has only the last bytes of its int64.
     sizes = 1 + _LEAST_OF_SIZE.searchsorted(np.abs(digits), "right")
     ends = np.arange(8, 8 * len(digits) + 1, 8)
     return Spans(digits.astype(">i8").view(np.uint8), ends - sizes, np.where(is_number, sizes, -1)), is_number
@@ -141,7 +146,10 @@ def _as_number_texts(values: pa.Array) -> Spans | None:
 
 @brief_kernel
 def _parse_decimals(buffer: U8, start: I64, length: I64, scale: int, digits: I64, is_number: Mask) -> None:
-    """Parse texts such as -19.90 into their ``digits`` without the point, of which ``scale`` are after it."""
+    """Parse each text into ``digits``, as its value times 10^``scale``: -19.9 with the scale 2 gives -1990.
+
+    ``is_number`` is set for the texts that are plain decimals, need no rounding, and fit into 18 digits.
+    """
     for row in range(len(start)):
         if length[row] <= 0:
             continue

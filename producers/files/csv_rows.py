@@ -1,4 +1,9 @@
-"""Compiled loops that find the rows of a CSV text by RFC 4180, with the same result as Arrow's parser."""
+"""Compiled loops that find the rows of a CSV text by RFC 4180, with the same result as Arrow's parser.
+
+An import must reject a malformed row with its line number and text, and go on. So `csv_file` first finds the rows of each block
+of text with `split_rows`, and only gives Arrow those with the right number of cells. If cells have spaces around them,
+`without_padding` removes these before. `csv_layout` uses `split_rows` to try delimiters.
+"""
 
 import numpy as np
 
@@ -13,14 +18,15 @@ _QUOTE, _LF, _CR, _SPACE = 34, 10, 13, 32
 
 @allocating
 def split_rows(data: U8, delimiter: int, final: bool, longest: int) -> tuple[I64, I64, I64, I64, int, int, bool]:
-    """Return (start, end, fields, line) of the rows, the position of the next row, and the number of lines before it.
+    """Find the rows in a block of CSV text. ``final`` says that the block ends the file.
 
-    The last value is false if no cell has spaces around it.
+    The first four results have an item for each row: its start, its end without the line end, its number of cells, and its first
+    line, counted from 0. They are followed by the position at which the next call must continue, the number of lines before that
+    position, and a flag that is false if no cell has spaces around it.
 
-    A row is ``data[start:end]`` without its line end; ``line`` is its first line, from 0. Blank lines are skipped. If a
-    quote is not closed within ``longest`` bytes (or, with ``final``, at the end of the file), its line is a row with
-    `UNCLOSED` fields, and the next line starts a new row. Without ``final``, the last row is only returned if its end
-    is in ``data``.
+    Blank lines are skipped. If a quote is not closed within ``longest`` bytes (or, with ``final``, at the end of the file), its
+    line is a row with `UNCLOSED` as its number of cells, and the next line starts a new row. Without ``final``, the last row is
+    only returned if its end is in ``data``.
     """
     n = len(data)
     plain = np.ones(256, np.bool_)
@@ -41,6 +47,8 @@ def split_rows(data: U8, delimiter: int, final: bool, longest: int) -> tuple[I64
             at += 2 if crlf else 1
             lines += 1
             continue
+        # One row. ``count`` is its number of cells, and ``inner`` that of the line ends inside its quotes. A cell is ``fresh``
+        # while it has only had spaces. The row is ``closed`` at its line end, and ``broken`` if a quote stays open for too long.
         begin, count, inner = at, 1, 0
         quoted, fresh, closed, broken = False, True, False, False
         while at < n:
@@ -98,6 +106,8 @@ def without_padding(data: U8, delimiter: int) -> U8:
     """Return complete CSV rows without the spaces around their cells. Spaces inside quotes are kept."""
     n = len(data)
     out = np.empty(n, np.uint8)
+    # Each turn copies one cell. ``row`` is where the present row begins in ``out``, or −1 after its first cell. Spaces before
+    # the position ``kept`` are quoted, or belong to earlier cells.
     size, at, row = 0, 0, 0
     while at < n:
         begin = at

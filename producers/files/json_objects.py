@@ -1,4 +1,8 @@
-"""A compiled loop that finds the outermost objects of a JSON text."""
+"""A compiled loop that finds the outermost objects of a JSON text, for the import of JSON and SenML files.
+
+It only follows braces and quotes, and the caller parses the objects. So a large file can be read block by block, and an invalid
+object can be rejected alone, with its line number.
+"""
 
 import numpy as np
 
@@ -13,11 +17,14 @@ _QUOTE, _BACKSLASH, _OPEN, _CLOSE, _COMMA, _LF, _CR = 34, 92, 123, 125, 44, 10, 
 
 @allocating
 def split_objects(data: U8, final: bool) -> tuple[I64, I64, I64, int, int]:
-    """Return (start, end, line) of the outermost objects, the position of the next one, and the lines before it.
+    """Find the outermost objects in a block of JSON text. ``final`` says that the block ends the file.
 
-    ``line`` counts from 0. The brackets, commas and spaces between objects are skipped. Other text there is returned like
-    an object, up to the next comma, line end or object, so that it can be rejected. Without ``final``, an object is only
-    returned if its end is in ``data``.
+    The first three results have the start, the end and the first line of each object, counted from 0. They are followed by the
+    position at which the next call must continue, and the number of lines before that position.
+
+    The brackets, commas and spaces between objects are skipped. Other text there is returned like an object, up to the next
+    comma, line end or object, so that it can be rejected. Without ``final``, an object is only returned if its end is in
+    ``data``.
     """
     n = len(data)
     capacity = 1

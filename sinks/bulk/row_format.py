@@ -1,4 +1,8 @@
-"""Convert rows from CQL's BATCH messages to the rows of an SSTable's data file, version ``nb`` (Cassandra 4.0).
+"""Converts rows from CQL's BATCH messages to the rows of an SSTable's data file, version ``nb`` (Cassandra 4.0).
+
+A bulk load starts from rows that the sink has encoded for CQL, and `sstable` calls `convert_rows` for them. There,
+`_locate_cells` finds the cells of each row, and `_put_rows` writes them in the following format. The other ``_put_…`` functions
+write to ``out`` at the position ``at``, and return the position after it.
 
     row   flags, [empty clustering values, the other ones], size of the rest, size of the previous row,
           timestamp, [time to live, expiry], [timestamp and time of the deletion], [missing columns], cells
@@ -44,6 +48,7 @@ class TimeBase(NamedTuple):
 
 @inlined
 def _put_length(out, at, length):
+    """Write a vint of always `_LENGTH_BYTES`, so that room can be left for a size that is not known yet."""
     out[at] = 0xC0 | (length >> 16)
     out[at + 1] = length >> 8
     out[at + 2] = length
@@ -52,6 +57,7 @@ def _put_length(out, at, length):
 
 @inlined
 def _put_number(out, at, number):
+    """Write a vint of one byte if the number fits, and otherwise of nine."""
     if 0 <= number < 0x80:
         out[at] = number
         return at + 1
@@ -63,6 +69,7 @@ def _put_number(out, at, number):
 
 @inlined
 def _put_value(out, at, body, start, length, has_length):
+    """Copy a cell's value from ``body``, after its length if its type ``has_length``."""
     if length == 0:  # flags have said so
         return at
     if has_length:
@@ -73,6 +80,11 @@ def _put_value(out, at, body, start, length, has_length):
 
 @kernel
 def _locate_cells(body, first_cells, starts, lengths):
+    """Fill ``starts`` and ``lengths``, both [row, column], with the span of each cell's value in ``body``.
+
+    The cells of a row begin at ``first_cells[row]``, and each has an int32 length before its value. A null has the length
+    `UNSET`, and no value.
+    """
     for row in range(len(first_cells)):
         at = first_cells[row]
         for column in range(starts.shape[1]):
@@ -85,6 +97,14 @@ def _locate_cells(body, first_cells, starts, lengths):
 
 @kernel
 def _put_rows(out, ends, body, starts, lengths, clustering, regular, has_length, timestamps, ttl, has_deletion):
+    """Write all rows to ``out`` in the format of an SSTable, and the end of each to ``ends``.
+
+    ``starts`` and ``lengths`` come from `_locate_cells`. ``clustering`` and ``regular`` have the indexes of these kinds of
+    columns, and ``has_length`` says for each column whether its values are stored with their length.
+
+    The other arrays have an item for each row: its write timestamp relative to the `TimeBase`, its time to live in seconds (0 for
+    none), and whether it deletes its earlier versions, as a row with nulls does.
+    """
     at = 0
     for row in range(len(ends)):
         missing_columns = np.int64(0)
