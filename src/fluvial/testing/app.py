@@ -1,7 +1,7 @@
 """Replaces the Faust app of a worker or sink in simulations.
 
 `SimulatedApp` does on a `SimulatedKafka` what Faust and aiokafka do in production: it joins a consumer group, fetches batches,
-and commits offsets. An agent is the service's coroutine that consumes the batches of a topic. A partition's `FinishedPrefix`
+and commits offsets. An "agent" is the service's coroutine that consumes the batches of a topic. A partition's `FinishedPrefix`
 tracks up to which offset all batches are acknowledged, which is what may be committed. A generation here is that of the consumer
 group, and grows with each rebalance.
 """

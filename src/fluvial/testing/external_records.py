@@ -1,7 +1,6 @@
 """Converts the records that a test gives for an external topic, with the code of the copier.
 
-In production, the copier reads an external topic (the source), which another system owns, and writes its records as events to a
-topic of fluvial. Here the test's values are encoded in the source's format, and passed through the same `Converter`.
+The test's values are encoded in the format of the source, and passed through the same `Converter` as in production.
 """
 
 import io

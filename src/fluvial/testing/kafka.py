@@ -1,7 +1,7 @@
 """Simulated Kafka: logs, a publisher and consumer groups, with latency, lost requests, offset gaps and compaction.
 
-All random values come from the run's generator, so that runs are repeatable. Requests in
-transit belong to no process: they can arrive after their sender was killed.
+`Simulation` runs workers and sinks on it. All random values come from the run's generator, so that runs are repeatable. Requests
+in transit belong to no process: they can arrive after their sender was killed.
 """
 
 import asyncio

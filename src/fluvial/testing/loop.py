@@ -1,8 +1,8 @@
 """An asyncio event loop with virtual time, and simulated processes that can be killed or paused between any two steps.
 
-Services run on it unchanged. Tasks and callbacks inherit a context variable that identifies their process. Killing a
-process drops its callbacks, so no ``finally`` block runs, as with SIGKILL. Pausing it delays them until it is resumed, as
-with SIGSTOP. There is one thread, and simultaneous callbacks run in the order of scheduling, so runs are deterministic.
+`Simulation` runs the services on it unchanged. Tasks and callbacks inherit a context variable that identifies their process.
+Killing a process drops its callbacks, so no ``finally`` block runs, as with SIGKILL. Pausing it delays them until it is resumed,
+as with SIGSTOP. There is one thread, and simultaneous callbacks run in the order of scheduling, so runs are deterministic.
 
 tests/contract/test_asyncio_internals.py verifies the private parts of asyncio that are used here.
 """

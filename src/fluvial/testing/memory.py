@@ -1,8 +1,8 @@
 """A worker in memory, for `fluvial.testing.run`: it turns events into the rows of views, with the code that runs in production.
 
-`Deployment` has the plans, schemas and codecs of some declarations. `MemoryWorker` keeps a list of records for each place, a pair
-of a topic and a partition, and a stage that runs the tables and views there. It appends the stages' output to these lists, and
-writes marks (records without a value, at which views refresh) until no view has unpublished changes.
+`Deployment` has the plans, schemas and codecs of some declarations. `MemoryWorker` keeps a list of records for each partition of
+each topic, and a stage that runs the tables and views there. It appends the stages' output to these lists, and writes marks until
+no view has unpublished changes.
 """
 
 import json

@@ -1,8 +1,7 @@
 """Checks what a simulated run has published and stored for one view, against DuckDB's result for its query.
 
 Each violation begins with the number of its invariant, as in tests/README.md. I1: records with equal versions are equal. I4: the
-ledger, which counts what happened to each record, adds up, and failed rows have dead letters. I8: the final rows and alerts are
-those of the query.
+ledger adds up, and failed rows have dead letters. I8: the final rows and alerts are those of the query.
 """
 
 from collections import defaultdict

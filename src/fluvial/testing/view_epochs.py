@@ -1,10 +1,8 @@
 """Checks that every row which a view has ever published in a simulation was correct at some moment.
 
-An epoch is the records that the brokers had received by some time, and a barrier is the record that ends it in a partition. The
-prefix of an epoch is all records up to that point. `PrefixQuery` runs the view's SQL in DuckDB over a prefix, as the reference.
-`check_epochs` requires that the rows of each published version are in the result for one prefix.
-
-A table refuses late events: those before its horizon, the time before which events have expired. The reference skips them too.
+The "prefix" of an epoch is all records up to its end. `PrefixQuery` runs the view's SQL in DuckDB over a prefix, as the
+reference. `check_epochs` requires that the rows of each published version are in the result for one prefix. The reference skips
+the events that a table refuses because they are before its horizon.
 """
 
 from collections import Counter, defaultdict

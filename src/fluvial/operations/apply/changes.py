@@ -1,7 +1,6 @@
 """The options of `fluvial plan` and `fluvial apply`, the plan that they make, and the result of carrying it out.
 
-The planner fills these classes, the command prints them, and the steps read them. A "copy" here is the topic of fluvial that a
-copier fills from an external topic, its source. A gap is a range of records that Kafka has deleted before they were read.
+The planner fills these classes, the command prints them, and the steps read them. A "copy" here is that of an external topic.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

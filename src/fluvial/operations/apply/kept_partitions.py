@@ -1,7 +1,6 @@
-"""Lets the topic of a table keep its number of partitions when it is created again, after a loss or for a new copy.
+"""Lets a table's topic keep its number of partitions when it is created again, after a loss or to copy an external topic anew.
 
-A "new copy" replaces the copy of an external topic. With the default number of partitions instead, workers could no longer share
-the topic, and frozen totals could not be continued.
+With the default number of partitions instead, workers could no longer share the topic, and frozen totals could not be continued.
 """
 
 from collections import Counter

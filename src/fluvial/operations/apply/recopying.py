@@ -1,7 +1,7 @@
 """The part of `fluvial apply` that replaces the copy of an external topic, or continues it with another declaration.
 
-The copy is the topic of fluvial into which copiers convert the records of the external topic, its source. Its position is a
-control record with the offsets that copiers have reached in the source, and the history of the declarations that they have used.
+The "position" of a copy is a control record with the offsets that copiers have reached in the source, and the history of the
+declarations that they have used.
 
 From `Recopying.suspend` to `Recopying.release`, the position is still that of the previous copy, but flagged as being replaced.
 So copiers stand by, and after an interruption the next plan begins the new copy again.

@@ -1,7 +1,7 @@
 """Audits the copy of an external topic for `fluvial audit`: converts the source again, and compares the events.
 
-The copy is the topic of fluvial that copiers fill, and the source is the external topic. The "position" is a control record with
-the offsets that copiers have reached in the source, and the declarations that they have used.
+The "position" is a control record with the offsets that copiers have reached in the source, and the declarations that they have
+used.
 
 Copiers may run meanwhile. The position is read first, then the copy's ends, then the source's ends. So the copy must have
 the events of all records before the position, and can only have the events of records that are read.

@@ -1,7 +1,6 @@
 """Compares the events in fluvial's copy of an external topic with those that follow from that topic, for `fluvial audit`.
 
-The external topic is the "source". A "variant" is one of the ways in which a copier may have converted a record, such as by an
-earlier declaration.
+A "variant" is one of the ways in which a copier may have converted a record, such as by an earlier declaration.
 
 Events do not name their records, and several records may give the same event. So both sides are multisets of 64-bit digests,
 which DuckDB compares on disk.

@@ -1,9 +1,8 @@
 """Does the work of `fluvial storage backup`: takes a snapshot, and copies it and its files into another folder.
 
-A backup is a folder with copies of snapshots, which share their files. It has the layout of a deployment's folder, with the table
-lists of its newest tables, so other tools read it alike. Each run also removes expired snapshots, and those from before an
-erasure. After `fluvial erase --keep-snapshots`, these stay, and the backup gets the records with which a restore repeats that
-erasure: the `ErasureChain`. All functions block.
+A backup has the layout of a deployment's folder, with the table lists of its newest tables, so other tools read it alike. Each
+run also removes expired snapshots, and those from before an erasure. After `fluvial erase --keep-snapshots`, these stay, and the
+backup gets the records with which a restore repeats that erasure: the `ErasureChain`. All functions block.
 """
 
 import logging

@@ -1,7 +1,6 @@
 """Finds missing and damaged files of checkpoints, table lists, saved rows and snapshots, by downloading and verifying them.
 
-`fluvial storage verify`, `fluvial doctor`, backups and restores use it. A "component" is the state of one table or view in a
-checkpoint. All functions block.
+`fluvial storage verify`, `fluvial doctor`, backups and restores use it. All functions block.
 """
 
 from collections.abc import Iterator, Mapping

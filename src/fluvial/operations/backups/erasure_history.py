@@ -1,7 +1,7 @@
 """Decides whether restored rows can be cleared of the ids that `fluvial erase --keep-snapshots` has erased since.
 
-Such an erasure leaves a record with its marks. These records form a "chain" of "links", each with an erasure number and with
-"scopes" that say which tables and columns it has covered. Kafka is "set back" if it has returned to an older state.
+A restore asks this of the rows that it could choose. Such an erasure leaves a record with its marks. These records form a "chain"
+of "links", each with an erasure number and with "scopes" that say which tables and columns it has covered.
 
 The recorded marks clear the rows themselves. The records between these rows and an erasure need no mark, because a rebuilt
 table skips those on the list of erased records.

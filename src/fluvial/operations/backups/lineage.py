@@ -1,6 +1,6 @@
 """Records which deployments were restored from one another, so that they can share one backup folder.
 
-A deployment on a new Kafka has a new folder. Its *lineage* names the folders of the deployments that it continues.
+A deployment on a new Kafka has a new folder. Its "lineage" names the folders of the deployments that it continues.
 
 A restore records it when it has finished, and each backup gets a copy. So a backup accepts the successor of its deployment, but
 no empty or half restored one. All functions block, and raise `StorageError`.

@@ -2,7 +2,7 @@
 
 A `Survey` collects "candidates" for each partition of a table: its present checkpoint, the table lists in the storage and in the
 backup, and the snapshots. It chooses the best intact ones that bring back no erased id, and repairs no more than it must. A
-server or storage is "set back" or "outdated" if it has returned to an older state.
+storage is "outdated" if it was set back.
 
 Files never change, so a lost one is simply copied back if a backup has it. Otherwise its table becomes a `RestoredTable`, which
 `fluvial apply` rebuilds like an edited one: the present rows stay until the seeds with the restored ones are recorded.

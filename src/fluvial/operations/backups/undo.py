@@ -1,7 +1,7 @@
 """Chooses the tables and the saved rows that return to a snapshot, for `fluvial storage restore --snapshot`.
 
-A table returns if it was edited or rebuilt since, has lost rows, or has a "write" (a SQL statement or an import) that the undo
-takes back. `list_other_declarations` checks whether the declarations still fit the snapshot.
+A table returns if it was edited or rebuilt since, has lost rows, or has a write that the undo takes back.
+`list_other_declarations` checks whether the declarations still fit the snapshot.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

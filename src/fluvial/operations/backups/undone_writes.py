@@ -1,7 +1,7 @@
 """Decides which statements and imports an undo takes back, and which undone ones a snapshot would bring back.
 
-A "write" is one such statement or import. It is taken back by reading the log after a snapshot without it. So a snapshot between
-a write and its undo still has it, and restoring that snapshot would "revive" it.
+A write is taken back by reading the log after a snapshot without it. So a snapshot between a write and its undo still has it, and
+restoring that snapshot would "revive" it.
 """
 
 from dataclasses import replace

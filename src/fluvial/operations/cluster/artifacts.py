@@ -1,4 +1,4 @@
-"""Files from Maven repositories: the servers' jars, pinned by SHA-256 and cached for the user.
+"""Downloads the jars of the local cluster's servers from Maven repositories, pinned by SHA-256, and caches them for the user.
 
 ``jars.lock`` names coordinates and checksums and no host, so a mirror configured for jgo (``~/.config/jgo.conf``,
 ``[repositories]``) works as well as the default. A verified file in the cache is not downloaded again, so a second run

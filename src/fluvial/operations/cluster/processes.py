@@ -1,6 +1,6 @@
 """Starts and stops child processes that outlive their parent, and quotes the relevant lines of their logs.
 
-A process is identified by pid and start time, so a reused pid is never signalled.
+The local cluster runs its servers in this way. A process is identified by pid and start time, so a reused pid is never signalled.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Chooses the archives that `fluvial erase` rewrites, and finds out whether they can keep an id that it cannot remove.
 
-An archive has the records of topics as Parquet files. Its `Place` is a directory, or a location in an object store.
+The `Place` of an archive is a directory, or a location in an object store.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

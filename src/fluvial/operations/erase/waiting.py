@@ -1,4 +1,4 @@
-"""Wait until stored tables and views have processed an erasure."""
+"""Lets `fluvial erase` wait until stored tables and views have processed an erasure."""
 
 from collections.abc import Sequence
 

@@ -1,7 +1,7 @@
 """Predicts which records of an import or a SQL statement the table will ignore or refuse, so that the user can be told.
 
 It applies the records to a fork of the stored rows, which leaves the table unchanged. The table ignores repetitions of stored
-events, and refuses conflicts: events with a stored identity, but other values.
+events, and refuses conflicts.
 """
 
 from collections.abc import Iterable, Sequence

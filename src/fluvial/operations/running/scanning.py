@@ -1,4 +1,4 @@
-"""Reads ranges of a log once, for the commands that examine each record."""
+"""Reads ranges of a log once, for `fluvial audit` and for the conversion of old pipelines, which examine each record."""
 
 import asyncio
 from collections.abc import Callable, Mapping

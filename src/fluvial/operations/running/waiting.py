@@ -1,7 +1,7 @@
 """Wait for the workers and sinks of a deployment during `fluvial apply`, or do their work if none are running.
 
 Other commands that wait for results use it too. `Services` waits until the services follow a revision of the deployment record,
-until workers have caught up with a rebuild, or until sinks have written a topic. A "backlog" is a table or view that has not
+until workers have caught up with a rebuild, or until sinks have written a topic. A "backlog" here is a table or view that has not
 caught up. It is "outdated" if its checkpoints are of workers that do not run its new version.
 """
 

@@ -1,7 +1,7 @@
 """Finds which events of a table are left, and reads those that the pipelines have processed. All of it blocks.
 
 The conversion of the pipelines of releases up to 0.6 into views needs this. If events are gone, it computes each view from the
-remaining ones in a DuckDB database (the "reference"), and keeps the difference from the pipeline's stored rows.
+remaining ones in a DuckDB database (a `ViewReference`), and keeps the difference from the pipeline's stored rows.
 """
 
 from collections.abc import Sequence

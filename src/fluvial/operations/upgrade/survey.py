@@ -2,8 +2,8 @@
 
 It changes nothing on any server, and leaves the rows of the new tables in a local database.
 
-Each pipeline continues as the view with its name. Its stored rows are copied into a table NAME_history. If events are gone,
-a table NAME_carried gets what they have added to each row, and the view adds these "carried" rows to its own result.
+Each pipeline continues as the view with its name. Its stored rows are copied into a table NAME_history. If events are gone, a
+table NAME_carried gets what they have added to each row, and the view adds these carried rows to its own result.
 
 The "baseline" is the view's result over the remaining events, and the "residuals" are what the stored rows have beyond it. A
 `Carry` says how the view merges each column. Its `Cutoff` is the time up to which late events are ignored, because they may

@@ -3,8 +3,6 @@
 Frozen rows cannot be computed again from their expired events, but `fluvial apply` can give them such a column. For example:
 
 SELECT sum(x) AS total, count(x) AS n, avg(x) AS mean        mean is total / n
-
-A `Tree` is a part of a query as DuckDB parses it, in the form of JSON.
 """
 
 from collections.abc import Collection, Iterator, Mapping

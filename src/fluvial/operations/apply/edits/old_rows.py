@@ -1,7 +1,7 @@
 """Deletes or republishes the rows that a view's Cassandra table has from before a rebuild.
 
-`fluvial apply` publishes both to the result topic, and the sinks write them. Frozen rows, whose events have expired, are
-published again in the new generation, or taken from a snapshot in an undo. All other rows of earlier generations are deleted.
+`fluvial apply` publishes both to the result topic, and the sinks write them. Frozen rows are published again in the new
+generation, or taken from a snapshot in an undo. All other rows of earlier generations are deleted.
 """
 
 from collections.abc import Callable, Iterable

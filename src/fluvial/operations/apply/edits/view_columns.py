@@ -1,7 +1,7 @@
 """Converts the frozen rows of an edited view to renamed columns, new columns, new types and other time buckets.
 
 The events of these rows have expired, so a rebuild cannot compute them. `fluvial apply` reads them from the view's Cassandra
-table, and publishes them in the new layout. A layout describes the columns and the primary key of that table.
+table, and publishes them in the new layout.
 """
 
 from collections.abc import Mapping

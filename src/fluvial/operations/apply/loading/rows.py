@@ -3,9 +3,6 @@
 As long as no events have expired, the nodes of a view can list its rows. Afterwards, the rows are the published ones plus all
 that the view has computed since its checkpoints. These overlap, but a replay repeats the versions of the workers, so the newest
 version of each row is right.
-
-An "entry" is the cells of a row with its version, in the format of saved rows. A view is "settled" once it has processed all
-input.
 """
 
 from collections import defaultdict

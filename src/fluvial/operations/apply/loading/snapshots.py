@@ -1,8 +1,7 @@
 """Chooses the views whose state a restore, an undo or the `fluvial apply` after a gap takes from a snapshot.
 
 A view that continues its state in a snapshot keeps the results of expired events, which a rebuild could not compute. A view is
-given up if it has an obstacle, such as an edit, a damaged file, or a later erasure that cannot be repeated. A gap is a range of
-records that Kafka has deleted before they were read.
+given up if it has an obstacle, such as an edit, a damaged file, or a later erasure that cannot be repeated.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,7 @@
 """Reads the checkpoints of all partitions, and says whether they suffice to continue a view without computing it again.
 
-The checkpoints are those of the workers or of a snapshot. Each has one "component" for each table and view of its partition: JSON
-values, and arrays with the data. A manifest is a checkpoint without its arrays.
+The checkpoints are those of the workers or of a snapshot. `fluvial apply` reads them to plan a rebuild, to make seeds, and to
+resize.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,6 @@
 """Finds what has changed between two versions of a store. It reads only the files in which they differ.
 
-A resize copies stores while workers run, and uses these differences to bring the copies up to date. A change is a row with a
-`SIGN`, which marks it as an addition or a removal. A `Page` refers to one segment of a store's run.
+A resize copies stores while workers run, and uses these differences to bring the copies up to date.
 """
 
 from collections.abc import Hashable, Iterator, Sequence

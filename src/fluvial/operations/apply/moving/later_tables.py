@@ -1,7 +1,7 @@
 """Brings loaded views up to a later state of their tables, without reading the records in between.
 
-A view that continues a snapshot needs this if it cannot replay those records. It must be settled, which means that it has
-processed all its input. The later state of a table's partition is the "target".
+A view that continues a snapshot needs this if it cannot replay those records. It must be settled. The later state of a table's
+partition is the "target".
 
 The views get the rows in which the two states differ, as if these had been inserted, updated or deleted. That is exact, except
 for events that have both arrived and expired, or were deleted and would have expired: neither state shows these.

@@ -1,11 +1,9 @@
 """Moves all tables and views into the tasks of another division, for a resize or a restore. It uses no server.
 
 Like the live migration of a virtual machine, it copies in advance: the first pass copies the state of running workers into a
-draft, and each further pass applies what has changed since. Only the last pass needs settled stages, which have processed all
-their input, and so pauses the views.
+draft, and each further pass applies what has changed since. Only the last pass needs settled stages, and so pauses the views.
 
-A "part" is the plan of a view, or of a view that it reads, with its runners in all partitions. A "place" is where nodes run: the
-name of a table, or the shuffle topic.
+Each pass copies the tables with `TableMove`, and then each part of each view with `PartMove`.
 """
 
 import logging

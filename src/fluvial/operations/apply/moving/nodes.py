@@ -6,8 +6,8 @@ a partial node                      is computed again from the input of each new
 an exact merge of partial totals    is computed again too, which leaves its output as it was
 any other reader of partial rows    is gathered, and exchanges the previous rows for the new ones in its first epoch
 
-A `Part` is the plan with its runners in all partitions, and a "host" is the view's runner in one partition. The move has several
-passes while workers run, each with a later "version" of the old part. The last version is "settled": it has processed all input.
+`StateMover` creates a `PartMove` in each of its passes, each time with a later "version" of the old `Part`. Only the last version
+is settled. A "host" is the view's runner in one partition, and a "side" is the index of one input of a node.
 """
 
 from collections.abc import Hashable, Mapping, Sequence

@@ -1,8 +1,7 @@
 """Reads the rows of a plan's nodes in all partitions, from what these and earlier nodes store.
 
 A resize needs these rows to compute nodes again in the new tasks. A node without stored output computes it from its inputs. A
-"place" is where a node runs: the name of a table, or the shuffle topic. A "host" is the view's runner in one partition, and a
-"side" is the index of one input of a node. `PlacedRows` are pairs of a partition and some of its rows.
+"host" is the view's runner in one partition, and a "side" is the index of one input of a node.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

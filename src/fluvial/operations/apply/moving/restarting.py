@@ -1,7 +1,8 @@
 """Lets loaded views continue in new stages: on other logs, and possibly with other partitions or generations.
 
-The old stages are "settled": they have processed all their input. A new stage knows no offsets of the old logs. So it keeps its
-own receivers, queues, checksums and recipients, and only takes over the rest of the state, such as the rows of nodes.
+`fluvial apply` makes the seeds of such views in this way. The old stages must be settled. A new stage knows no offsets of the old
+logs. So it keeps its own receivers, queues, checksums and recipients, and only takes over the rest of the state, such as the rows
+of nodes.
 """
 
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Runs the stages of all partitions inside a command until they are "settled": no record is in flight, and no work is left.
+"""Runs the stages of all partitions inside a command until they are settled.
 
 A resize or a restore needs such a state, but each partition has written its checkpoint at a moment of its own.
 

@@ -1,7 +1,7 @@
 """Divides the rows of a node's stores among the new tasks of a resize, without computing anything.
 
 The "sources" are the stores of the previous partitions, and the "targets" those of the tasks. A resize copies in several passes,
-each with a later version of the sources. Stored rows are sorted by `SCOPE`, a hash of their group or key, and `POSITION`.
+each with a later version of the sources.
 """
 
 import heapq

@@ -1,8 +1,7 @@
 """Divides the stored rows of a table among the new tasks of a resize.
 
 Rows keep their ids, which the views have stored and published. The "sources" are the previous partitions, and the "targets" the
-new tasks. A resize copies in several passes, each with one `TableMove`. A table's "history" is its metadata, such as its horizon,
-its column types and the numbering of its events.
+new tasks. A resize copies in several passes, each with one `TableMove`.
 """
 
 import heapq

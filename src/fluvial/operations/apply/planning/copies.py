@@ -1,8 +1,7 @@
 """Plans what `fluvial apply` does with the copy of an external topic whose declaration has changed.
 
-The copy is the topic of fluvial into which copiers convert the records of the external topic, its source. It is either kept, so
-that the change only applies to further records, or replaced by a new copy. This module finds the reasons and the losses of each
-choice, and plans the skipping of gaps: records that the source has deleted before they were copied.
+The copy is either kept, so that the change only applies to further records, or replaced by a new copy. This module finds the
+reasons and the losses of each choice, and plans the skipping of gaps in the source.
 
 The "position" is a control record with the offsets that copiers have reached, and the history of the declarations they have used.
 """

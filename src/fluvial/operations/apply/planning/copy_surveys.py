@@ -1,8 +1,8 @@
 """Counts the events in an external topic and in fluvial's copy of it, so that a plan can say what a new copy would lack.
 
-Events do not say from which record they are. So the external topic, the "source", is converted by the declarations that have made
-the copy, and both are counted per second of event time. That shows every cause: retention, compaction, another source, and events
-that were published to the copy directly.
+Events do not say from which record they are. So the source is converted by the declarations that have made the copy, and both are
+counted per second of event time. That shows every cause: retention, compaction, another source, and events that were published to
+the copy directly.
 """
 
 from collections import Counter

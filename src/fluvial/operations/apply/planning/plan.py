@@ -3,9 +3,8 @@
 `Findings` reads the deployed state and collects reasons for rebuilds. A `TablePlanner` or `ViewPlanner` plans each table or view,
 and this module combines their results with removals and a resize into one `ChangePlan`.
 
-A "reader" is a view that reads another view, and a "beginning" view is new or rebuilt. A rebuilt view is either computed from its
-tables, or "continues" a stored state, which keeps the results of expired events. A "version" of a view is one of its possible
-plans. State is "irreplaceable" if it cannot be computed again.
+A "beginning" view is new or rebuilt. A "version" of a view is one of its possible plans. State is "irreplaceable" if it cannot be
+computed again.
 """
 
 from collections.abc import Callable, Collection, Sequence

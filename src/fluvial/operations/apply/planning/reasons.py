@@ -2,7 +2,7 @@
 
 The reasons are edits, options such as ``--rebuild``, new copies of external topics, and losses of checkpoints, records or
 Cassandra rows. Each is a text for the user. The planner of `fluvial apply` calls the methods of `Findings`, and then plans the
-rebuilds. Kafka is "set back" if it has returned to an older state than the storage has seen.
+rebuilds.
 """
 
 from collections import defaultdict

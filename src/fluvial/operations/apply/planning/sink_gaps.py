@@ -1,8 +1,7 @@
 """Finds the records that Kafka has deleted before sinks had written them, and lets sinks continue after these.
 
-Such a range of records is a "gap". `fluvial apply` treats the Cassandra table of the affected view as lost, and writes it again.
-One deployment record has both that rebuild and the offsets to which sinks may skip, so no interruption can leave one without the
-other.
+`fluvial apply` treats the Cassandra table of the affected view as lost, and writes it again. One deployment record has both that
+rebuild and the offsets to which sinks may skip, so no interruption can leave one without the other.
 """
 
 from collections import Counter

@@ -1,8 +1,8 @@
 """Stops the tasks that a resize replaces, and brings their state to one moment, from which it can be moved.
 
-`ReplacedTasks` writes a seal into each of their partitions, and waits for the workers to stop there. It then "settles" the tasks:
+`ReplacedTasks` writes a seal into each of their partitions, and waits for the workers to stop there. It then settles the tasks:
 it loads their checkpoints into this process, replays the records up to the seals, and finishes a last epoch in memory. It also
-watches for erasures, because a copy of the state would keep the erased id. A "place" is a topic with a partition.
+watches for erasures, because a copy of the state would keep the erased id.
 """
 
 import asyncio

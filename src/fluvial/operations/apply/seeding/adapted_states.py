@@ -1,8 +1,8 @@
 """Converts the frozen state of a node for the node that replaces it in an edited view, while `fluvial apply` makes seeds.
 
-A frozen state is what a first stateful node has computed from expired events, so it cannot be computed again. It holds either
-events or totals. The planner's `Adaptation` has a SQL expression over the stored columns for each column of the new node, and
-says which columns lack the expired events. The "meaning" of a stored value is a text that says how it follows from the events.
+A frozen state holds either events or totals. The planner's `Adaptation` has a SQL expression over the stored columns for each
+column of the new node, and says which columns lack the expired events. The "meaning" of a stored value is a text that says how it
+follows from the events.
 """
 
 import re

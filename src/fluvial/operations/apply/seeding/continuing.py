@@ -5,8 +5,7 @@ checkpoints, and is already loaded into stages, which a `Settler` runs. The seed
 reach.
 
 The rows are published after the deployment has recorded that generation, and precede all that workers publish in it. If the
-command is killed in between,
-the next one begins again with a further generation.
+command is killed in between, the next one begins again with a further generation.
 """
 
 import asyncio

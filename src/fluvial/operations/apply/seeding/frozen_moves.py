@@ -1,10 +1,7 @@
 """Moves the frozen states of a node along with the events of their table, when these get other partitions or ids.
 
-If the node relies on having all rows of a key, its rows follow their keys. Other nodes compute partial results that a later
-node merges, so theirs can stay in any partition.
-
-`fluvial apply` does this when it rebuilds a table. A frozen state is what a node has computed from expired events, so it cannot
-be computed again. A scope identifies a group of the node's rows by a hash.
+`fluvial apply` does this when it rebuilds a table. If the node relies on having all rows of a key, its rows follow their keys.
+Other nodes compute partial results that a later node merges, so theirs can stay in any partition.
 """
 
 from collections.abc import Iterator, Sequence

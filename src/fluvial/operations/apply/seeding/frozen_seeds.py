@@ -1,8 +1,7 @@
 """Provides the frozen states for the seeds of new and rebuilt views, and keeps them aligned with the seeds of their table.
 
-A frozen state is what a first stateful node has computed from the expired events of a table. While `fluvial apply` reads the
-table's log, further events expire or are erased, and the states must get these updates. If the table's rows move to other
-partitions, the states move with them.
+While `fluvial apply` reads the table's log, further events expire or are erased, and the states must get these updates. If the
+table's rows move to other partitions, the states move with them.
 """
 
 import logging

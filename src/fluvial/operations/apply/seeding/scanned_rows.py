@@ -1,11 +1,9 @@
 """Gives a new or rebuilt view the frozen rows of the views that it reads, while `fluvial apply` makes its seeds.
 
-The new view is the "reader", and the others are the "scanned" views. Only their Cassandra tables have the frozen rows, because
-the events have expired. The reader takes all other rows from its own runner of each scanned view, which it either continues or
-computes again.
+Only the Cassandra tables of the scanned views have the frozen rows, because the events have expired. The reader takes all other
+rows from its own runner of each scanned view, which it either continues or computes again.
 
-A "cutoff" selects the rows before some time, which come from Cassandra. A "place" is where a view's last node runs: the name of a
-table, or the shuffle topic.
+A "cutoff" here selects the rows before some time, which come from Cassandra.
 """
 
 from collections import defaultdict

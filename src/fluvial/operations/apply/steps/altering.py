@@ -1,7 +1,6 @@
 """The steps of `fluvial apply` that change topics, schemas and Cassandra's tables, and that check rows or publish frozen ones.
 
-Most run while the services have paused the affected views. Each step gets the `Run`, which has the settings, the declarations and
-the planned deployment record. A "held" view keeps its previous Cassandra table until its new rows are complete.
+Most run while the services have paused the affected views. The steps share a `Run`, which `context` explains.
 """
 
 import asyncio

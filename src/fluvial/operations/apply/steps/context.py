@@ -1,8 +1,7 @@
 """What the steps of one plan share: the servers, the services, and the deployment record as they have changed it.
 
-The deployment record tells the services what to run. It has a `Rebuild` for each rebuilt table or view, whose status is "paused"
-while it is prepared, "log" while workers catch up, and then "done". A rebuild is "held" while sinks keep the view's previous rows
-in Cassandra. Services follow each revision of the record by reloading, or else by restarting.
+The deployment record has a `Rebuild` for each rebuilt table or view, whose status is "paused" while it is prepared, "log" while
+workers catch up, and then "done". Services follow each revision of the record by reloading, or else by restarting.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

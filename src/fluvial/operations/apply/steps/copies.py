@@ -1,7 +1,6 @@
 """The steps of `fluvial apply` for the copies of external topics. Importing this module loads all formats.
 
-A copy is the topic of fluvial that copiers fill from an external topic, its source. After an edit it is kept, or else replaced in
-three steps: `SuspendCopiers`, `DeleteCopy` and `FillCopy`.
+After an edit, a copy is kept, or else replaced in three steps: `SuspendCopiers`, `DeleteCopy` and `FillCopy`.
 """
 
 from dataclasses import dataclass

@@ -1,8 +1,7 @@
 """The last steps of `fluvial apply`: they wait for the new rows, replace the old ones, and clean up.
 
-If no services are running, this process does their work. Each step gets the `Run`, which has the settings, the declarations and
-the deployment record. While an edited view catches up, its previous version goes on, and the new rows are "held": they do not
-reach Cassandra yet. Saved rows are "optional" if they only speed up scans, because the view's events do not expire.
+If no services are running, this process does their work. The steps share a `Run`, which `context` explains. Saved rows are
+"optional" if they only speed up scans, because the view's events do not expire.
 """
 
 import asyncio

@@ -1,11 +1,10 @@
 """Publishes the rows in which an edited view differs from the version that it replaces.
 
-While it catches up, the new version holds its rows back. At a mark in the log, the old version stops publishing and the new one
-begins: that is the "switchover". `fluvial apply` then reads the held rows from the checkpoints, compares them with the published
-ones, and publishes only the difference.
+The new version holds its rows back until the switchover. `fluvial apply` then reads the held rows from the checkpoints, compares
+them with the published ones, and publishes only the difference.
 
-An "entry" is the cells of a row with its version and a digest of its primary key. An `EntryMerge` sorts entries on disk by that
-digest, and finds those of `add_table_rows` that `add` has no match for.
+An `EntryMerge` sorts entries on disk by a digest of their primary key, and finds those of `add_table_rows` that `add` has no
+match for.
 """
 
 import asyncio

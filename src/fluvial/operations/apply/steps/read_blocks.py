@@ -1,8 +1,8 @@
 """The steps of `fluvial apply` that keep fluvial's readers away from a view whose rows are incomplete, mixed or left over.
 
-A read block is a record in Cassandra. A "pending" one only notes that a view must be blocked later. A "switching" one makes
-readers refuse the view while its new rows replace the old ones, and a "removed" one does so once it is no longer declared.
-Readers cache the blocks for `LEASE_SECONDS`, so a step waits that long after it has blocked a view.
+A "pending" read block only notes that a view must be blocked later. A "switching" one makes readers refuse the view while its new
+rows replace the old ones, and a "removed" one does so once it is no longer declared. Readers cache the blocks for
+`LEASE_SECONDS`, so a step waits that long after it has blocked a view.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,6 @@
 """The first steps of `fluvial apply`: they store what rebuilds begin with, and give the services their new instructions.
 
-Each step gets the `Run`, which has the settings, the declarations and the planned deployment record. To "announce" that record is
-to store it as a new revision, which the services follow.
+The steps share a `Run`, which `context` explains. To "announce" the planned deployment record is to store it as a new revision.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """Decides how a node of an edited view can begin with the frozen state of the node that it replaces.
 
-A frozen state has what the first stateful node over a table has computed from the expired events. If the edit changes that
-node, its new columns are expressed in terms of the stored ones. A column for which that is impossible lacks these events.
-`seeding.adapted_states` carries the result out.
+If an edit changes a first stateful node, its new columns are expressed in terms of the stored ones. A column for which that is
+impossible lacks the expired events. `seeding.adapted_states` carries the result out.
 
 A state holds either events or totals. A "value" is one of its stored columns, and its "meaning" is a text that says how it
 follows from the table's fields, so that equal values of two nodes can be matched. A "unit" is a set of values that must cover the

@@ -1,7 +1,7 @@
 """Compares one declared view with its deployed state and its Cassandra table.
 
 The planner of `fluvial apply` uses the result to decide whether the view is new, unchanged or rebuilt, and in which generation.
-"Its table" always means the Cassandra table. A rebuild is "held" while that table keeps the previous rows.
+"Its table" always means the Cassandra table.
 """
 
 from fluvial.base.transport.deployment import PRESENT_STATE

@@ -1,11 +1,10 @@
 """Finds the frozen states with which a new or rebuilt view begins. Planning and seeding both use it.
 
-When events expire, the first stateful node over their table keeps what it has computed from them, as a frozen state. A new node
-can take the state of any view that has all it needs. A state that lacks some of its columns must be the view's own.
+A new node can take the frozen state of any view that has all it needs. A state that lacks some of its columns must be the view's
+own.
 
-A "component" is the state of one table or view in a checkpoint, and a "source" is one frozen state in a component. A table's
-partition is "overtaken" if the replay of a snapshot or checkpoint has got further than its stored rows. A "continued" node is one
-that begins with a frozen state.
+A "source" here is one frozen state in a component. A table's partition is "overtaken" if the replay of a snapshot or checkpoint
+has got further than its stored rows. A "continued" node is one that begins with a frozen state.
 """
 
 from collections.abc import Iterator, Mapping

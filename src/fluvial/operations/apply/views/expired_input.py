@@ -5,7 +5,7 @@ Its scans of other views begin with the old rows in their Cassandra tables. And 
 in Cassandra as they are: these are its frozen rows. Whatever is still missing is a loss that the plan shows.
 
 "Bounds" give, by time column, the time in µs from which a node has all its rows; None means that it lacks none. A `Lack` says
-that a column misses the events before some time. Rows are "settled" if no future event can change them any more.
+that a column misses the events before some time. Rows are "settled" here if no future event can change them any more.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,7 @@
 """What `fluvial apply` does for a view whose events expire, if Cassandra has lost its rows.
 
-A *refill* writes the Cassandra table from the view's history, which is its saved rows and its result topic, before anything else.
-If that is complete, the view needs no rebuild.
+It refills the Cassandra table from the view's history before anything else. If that history is complete, the view needs no
+rebuild.
 """
 
 from collections.abc import Sequence

@@ -3,9 +3,8 @@
 Plans differ in their first stateful nodes, and so in the frozen states that they can continue. The quickest plan is taken
 unless another one keeps more results, or shares more work with the running views.
 
-A frozen state is what such a node has computed from the expired events. The "parts" of a plan are the plans of the views that it
-reads, and then its own. Besides the usual plan, the candidates are the compact plan, variants that do more work to keep more
-results, and the plans of earlier releases.
+Besides the usual plan, the candidates are the compact plan, variants that do more work to keep more results, and the plans of
+earlier releases.
 """
 
 from collections.abc import Collection, Sequence

@@ -1,10 +1,10 @@
 """Writes the rows of a view again that its Cassandra table has lost, without computing them: a refill.
 
-The rows come from the view's "history", which is its saved rows in the storage and the later records of its result topic. They
-keep their versions, so workers and sinks may run meanwhile. They bypass Kafka, whose other readers have lost nothing.
+The rows come from the view's history. They keep their versions, so workers and sinks may run meanwhile. They bypass Kafka, whose
+other readers have lost nothing.
 
-An "entry" is the cells of a row with its version. A refill is "exact" if the history is complete, and then also deletes the
-"unknown" rows, which only the table has. All functions block, and raise `FluvialError`.
+A refill is "exact" if the history is complete, and then also deletes the "unknown" rows, which only the table has. All functions
+block, and raise `FluvialError`.
 """
 
 import asyncio

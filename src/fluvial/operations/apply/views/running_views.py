@@ -1,9 +1,8 @@
 """Decides which running views a new or rebuilt reader continues, instead of computing them again.
 
-A reader is a view that reads other views, and its "parts" are the plans of these and its own. Planning and seeding both use this
-module. The reader gets a copy of each such view from the checkpoints, and gives that up when it has caught up. Until then, the
-copy sends shuffled records under the name of its original. So it must do exactly what the original does, and any doubt is an
-obstacle.
+Planning and seeding both use this module. The reader gets a copy of each such view from the checkpoints, and gives that up when
+it has caught up. Until then, the copy sends shuffled records under the name of its original. So it must do exactly what the
+original does, and any doubt is an obstacle.
 """
 
 from collections import defaultdict

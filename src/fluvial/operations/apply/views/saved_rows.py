@@ -3,9 +3,8 @@
 Workers then keep these files up to date. A view whose events expire needs them, because its rows cannot be computed again. For
 other views they are optional, and only speed up scans. All functions block.
 
-A view's "history" is its saved rows together with the later records of its result topic. It has a "gap" if these do not have all
-rows, and is "settled" unless the view is removed, or its rows are moving into a new generation. A "set-back" is the return of
-Kafka to an older state.
+A view's history has a "gap" here if it does not have all rows. It is "settled" unless the view is removed, or its rows are moving
+into a new generation.
 """
 
 import logging

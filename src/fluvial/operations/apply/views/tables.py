@@ -4,8 +4,8 @@ A table is rebuilt if its rows must be converted or moved, or if its log has bee
 rows, and reads the log or the archive again only where that adds something. All views of the table are rebuilt with it.
 
 The "fate" of the log is "same", "truncated", "recreated", or "copied" again from an external topic. A `TableRecipe` says what the
-rebuild does with the rows, and `TableInputs` has the stored rows and the records that it uses. With a router, the table has two
-logs: its own topic, the "origin", and its task topic. The "snapshots" of a deployed table are its states in the checkpoints.
+rebuild does with the rows, and `TableInputs` has the stored rows and the records that it uses. The "snapshots" of a deployed
+table are its states in the checkpoints.
 """
 
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,6 @@
 """Compares the rows in a view's Cassandra table with the expected ones, for `fluvial audit`. No server is contacted.
 
-The "reference" computes the expected rows, by running the view's query in DuckDB over the records of its tables. A "group" is the
-rows with one key and time. A missing and an unexpected row in the same group count as one different row.
+A "group" is the rows with one key and time. A missing and an unexpected row in the same group count as one different row.
 """
 
 from collections import defaultdict

@@ -1,8 +1,6 @@
 """The part of `fluvial erase` that reads checkpoints, and removes the files that workers have replaced at an erasure mark.
 
-`CheckpointedRows` finds the rows of an id in the stored tables, and the places that a mark does not reach. A "component" is the
-state of one table or view in a checkpoint. A table's "history" is its metadata, such as its horizon and the columns of each
-period. A "fork" is a view's own copy of a table's rows.
+`CheckpointedRows` finds the rows of an id in the stored tables, and the places that a mark does not reach.
 """
 
 import asyncio

@@ -6,8 +6,7 @@ finish    all but the current rows are erased from result topics and archives; s
 remove    the files that workers have replaced are deleted; see `checkpointed_rows`
 
 Before that, `find` searches the tables and views, and `remaining` finally lists where the id may stay. The "subject" is the ids
-with their field. A "marked" table may have, or may have had, an id. A view is "awaited" if workers can erase it now. A "series"
-is a key of a view in the catalogue of series.
+with their field. A "marked" table may have, or may have had, an id. A view is "awaited" if workers can erase it now.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Merges the partitions of an archive by the times at which Kafka received their records. Pure.
+"""Merges the partitions of an archive for an import, by the times at which Kafka received their records. Pure.
 
 After partitions were added, the changes of one key are in two of them, and the later change must be published later.
 """
