@@ -64,7 +64,7 @@ def copy_records(
 
 
 class _JsonValues(JsonFormat):
-    """Writes and reads JSON."""
+    """Writes a test's values as JSON. The copier's `JsonFormat` reads them."""
 
     def encode(self, offset: int, record: ExternalRecord) -> bytes | None:
         return _as_bytes(record.value)

@@ -174,6 +174,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self.crashes.append(f"{context.get('message')}: {context.get('exception')!r}")
 
     def _run_once(self) -> None:
+        """Run the ready callbacks, or else advance the time to the next scheduled one. It replaces asyncio's wait for I/O."""
         ready, scheduled = self._ready, self._scheduled  # type: ignore[attr-defined]
         if not ready and not self._stopping:  # type: ignore[attr-defined]
             while scheduled and scheduled[0]._cancelled:

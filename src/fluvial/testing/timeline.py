@@ -83,7 +83,7 @@ def _read_moment(number: int, moment: object, topic: str | None) -> Arrival:
 
 
 class TimelineWorker(MemoryWorker):
-    """A worker in memory whose clock advances."""
+    """A `MemoryWorker` whose clock advances. ``_views`` has its stand-ins for Cassandra's tables, in which rows can expire."""
 
     def wait_until(self, time_ms: int) -> None:
         """Process what has arrived, and then what the new time causes, before any further record arrives."""

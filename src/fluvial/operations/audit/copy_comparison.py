@@ -35,6 +35,8 @@ TRANSACTION_MS = int(1_000 * TRANSACTION_SECONDS)
 # Later than every timestamp and offset.
 NEVER = 2**62
 
+# `converted` has the events that follow from the source, and `copied` those in the copy. An event `is_due` if copiers have passed
+# its record, and `appended` is its broker time. The later statements run in this order, and each reads the earlier results.
 _TABLES = """
 CREATE TABLE converted (
     part INT, "offset" BIGINT, time BIGINT, key UBIGINT, digest UBIGINT, variant INT, variants INT, is_due BOOLEAN);

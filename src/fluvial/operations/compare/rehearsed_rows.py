@@ -37,7 +37,7 @@ _TITLE = "new rows"
 
 
 class _LocalSeeds(SeedWriter):
-    """Keeps the seeds of each partition as one state. Their files stay in the disk cache."""
+    """Keeps the seeds of each partition as one state, where `SeedWriter` would store them. Their files stay in the disk cache."""
 
     changes_servers = False
 

@@ -124,7 +124,10 @@ class SnapshotErasure:
 
 
 class KeptSnapshotErasure(SnapshotErasure):
-    """Lets the snapshots stay, and records what their restore must erase."""
+    """Lets the snapshots stay, and records what their restore must erase.
+
+    The base class lists the snapshots (``_summaries``), and its `find` notes what the erasure covers (``_scope``).
+    """
 
     def __init__(self, settings: Settings, catalog: Catalog, field: str) -> None:
         if not settings.storage.url or not settings.storage.snapshot_days:

@@ -112,7 +112,10 @@ def load_events(
 
 
 class LogInput(TableInput):
-    """Reads the records of a table that is not deployed yet, up to the end offsets of a ``log``."""
+    """Reads the records of a table that is not deployed yet, up to the end offsets of a ``log``.
+
+    The audit's `TableInput` does the reading. This class only replaces the present ends of the log by fixed ones.
+    """
 
     def __init__(
         self,

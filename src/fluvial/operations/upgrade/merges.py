@@ -68,6 +68,7 @@ class MergeFinder:
         return Merge(kind, sql_type, function, count, mean) if is_complete else Merge("keep", sql_type, function)
 
     def _classify(self, call: Tree) -> MergeKind:
+        """Return how two results of an aggregate call over different events can be merged, or "keep" if they cannot."""
         kind = _KINDS.get(function_of(call), "keep")
         arguments = arguments_of(call)
         if kind == "keep" or call["distinct"] or len(arguments) > 1:

@@ -43,6 +43,7 @@ def cut_in_flight(stages: Stages, batches: Sequence[RecordColumns]) -> list[Reco
 
 
 def _list_deliveries(stage: PartitionStage, records: RecordColumns) -> Iterator[_Delivery]:
+    """Yield the sender of each shuffled message in a batch. The records of a table have none."""
     if stage.plan.tables:
         return
     views = stage.operators_of(ViewOperator)

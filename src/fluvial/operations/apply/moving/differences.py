@@ -61,8 +61,9 @@ def divide_rows(rows: pa.Table, numbers: I64) -> Iterator[tuple[int, pa.Table]]:
 
 
 def _drop_common_pages(old: list[Page], later: list[Page]) -> tuple[list[Page], list[Page]]:
+    """Return both lists without the pages that cancel out. If any page has removals, only a common beginning is dropped."""
     if any(page.removals for page in (*old, *later)):
-        # The changes of a key only make sense without gaps.
+        # A removal refers to the earlier changes of its key, so no page may be left out between two others.
         are_equal = (_identify(one) == _identify(other) for one, other in zip(old, later, strict=False))
         count = sum(takewhile(bool, are_equal))
         return old[count:], later[count:]
@@ -81,5 +82,6 @@ def _identify(page: Page) -> Hashable:
 
 
 def _invert(changes: pa.Table) -> pa.Table:
+    """Return the changes that undo the given ones: the same rows in reverse order, with opposite signs."""
     backwards = take_rows(changes, np.arange(len(changes))[::-1])
     return with_columns(backwards, {SIGN: -numbers_of(backwards, SIGN)})

@@ -147,6 +147,7 @@ class StateMover:
         return _Operators(stages)
 
     def _run_pass(self, old: _Operators, *, is_settled: bool) -> _Draft:
+        """Copy all tables and views into a new draft. It begins with the previous draft wherever that is still valid."""
         if any(branch.operator.erasures for stage in old.stages.values() for branch in stage.branches):
             self._draft = None
         while True:
@@ -211,7 +212,8 @@ class StateMover:
                     lineages[target] = zlib.crc32(name.encode())
                 parts[target.view.name] = moved[identity]
             _restart_view(old, draft.new, name, parts)
-        # Separate copies must stay so: each has its own partial results.
+        # Runners with equal lineages (checksums of their input) may be shared. But each separate copy of a plan has its own
+        # partial results, so it gets another lineage.
         for part, lineage in lineages.items():
             for runner in (runner for runners in part.runners.values() for runner in runners):
                 runner.lineage += lineage
@@ -221,6 +223,7 @@ class StateMover:
     def _copy_part(
         self, old: _Operators, draft: _Draft, view_name: str, parts: tuple[Part, Part], *, is_settled: bool
     ) -> None:
+        """Move one part of a view. ``parts`` has the old part, and the new one that it fills."""
         source, target = parts
         for place, replaced in source.runners.items():
             logical_partitions = replaced[0].logical_partitions or LogicalPartitions(len(replaced))

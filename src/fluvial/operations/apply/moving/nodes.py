@@ -77,7 +77,10 @@ def has_partial_rows(node: Node) -> bool:
 
 
 class PartMove:
-    """Fills the empty runners of a ``new`` part with one version of an old part."""
+    """Fills the empty runners of a ``new`` part with one version of an old part.
+
+    Call `begin_with` if an earlier pass has moved this part, then `copy_nodes`, and in the last pass `finish`.
+    """
 
     def __init__(
         self, new: Part, horizons: Hashable, placements: Mapping[str, KeyPlacement], workspace: Workspace
@@ -176,6 +179,11 @@ class PartMove:
     def _copy_gathered(
         self, old: Part, number: int, role: str, sources: Sequence[NodeRunner], targets: Sequence[NodeRunner]
     ) -> None:
+        """Divide the stores of a gathered node, or of its frozen state, by the node's key.
+
+        Stored output may lack the columns of that key. Its task then follows from its scope, or from an input row with that
+        scope.
+        """
         node = self.new.view.nodes[number]
         assert isinstance(node, Recompute)
         keys = [find_key(node, side) or () for side in range(max(len(node.inputs), 1))]
@@ -211,6 +219,7 @@ class PartMove:
                 self._copy_store(_StoreName(number, role, side), source_stores, target_stores, choose)
 
     def _copy_by_row(self, old: Part, number: int) -> None:
+        """Divide what a map or a clock filter has stored for single rows, so that it is in the task that now has the row."""
         node = self.new.view.nodes[number]
         sources = old.list_runners(number)
         targets = self.new.list_runners(number)
@@ -251,6 +260,7 @@ class PartMove:
             self._copy_store(_StoreName(number, role), source_stores, [one.stores[0] for one in targets], choose)
 
     def _index_input(self, number: int, previous: TaskIndex | None) -> TaskIndex:
+        """Return the new task of each input row of a node. The index of the ``previous`` pass is updated if that is possible."""
         source = self.new.find_input(number)
         can_read_changes = self.new.can_read_changes(source)
         previous = previous if can_read_changes else None
@@ -310,6 +320,10 @@ class PartMove:
         return is_only_reader and is_partial(exchange.inputs[0]) and expires_with_input(self.new, number)
 
     def _compute_node(self, old: Part, number: int, *, is_settled: bool) -> None:
+        """Compute a partial node or an exact merge in the new tasks, or update the result of the previous pass.
+
+        If a later pass could not update the result, the work is left to the last pass.
+        """
         move = PartialMove(old, self.new, number)
         if must_subtract(old, number):
             self._computed.discard(number)

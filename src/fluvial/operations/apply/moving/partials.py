@@ -116,6 +116,7 @@ class PartialMerge:
         del self.failures[1:]
 
     def _add_rows(self, store: Store, heir: NodeRunner) -> None:
+        """Give the heir the stored input of a remainder, without the shortlists of a top N, which only repeat rows."""
         for rows in store.scan():
             ids = rows[SOURCE_ID if isinstance(self._node, Leaders) else ID]
             inputs = with_columns(rows, {ID: ids}).select([ID, SIGN, *self._node.inputs[0].columns])
@@ -123,6 +124,7 @@ class PartialMerge:
             self.feed(heir, take_rows(inputs, ~is_shortlist))
 
     def _add_totals(self, remainder: NodeRunner, heir: NodeRunner, task: int) -> None:
+        """Copy the other stores of a remainder to the heir, and merge its totals with the heir's totals of the same groups."""
         node = self._node
         assert isinstance(node, Total)
         for source, target in zip(remainder.stores[:-1], heir.stores[:-1], strict=True):
@@ -223,6 +225,7 @@ class PartialMove:
             yield task, take_rows(rows, positions_of(rows, access) >= cutoff.time)
 
     def _compute_remainders(self) -> list[NodeRunner]:
+        """Return a copy of the node in each old partition, from which all input that has not expired is removed."""
         partitions = range(len(self._old.list_hosts(self._number)))
         remainders = [self._old.fork_runner(self._number, partition) for partition in partitions]
         for partition, rows in self._read_input(self._old, None):

@@ -105,7 +105,7 @@ def choose_by_scope(rows: pa.Table, partition: int, inputs: Sequence[tuple[Store
     scopes, first_rows, scope_numbers = np.unique(numbers_of(rows, SCOPE), return_index=True, return_inverse=True)
     positions = numbers_of(rows, POSITION)[first_rows]
     tasks = np.full(len(scopes), UNKNOWN)
-    # Few files have the same positions.
+    # Input at the same position is in few files, so it is tried before the whole scope is read.
     for regions in (Regions(scopes, positions, positions), Regions.of_scopes(scopes)):
         for store, choose in inputs:
             if not len(unknown := regions[tasks == UNKNOWN]):

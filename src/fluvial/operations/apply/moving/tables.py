@@ -147,7 +147,10 @@ class TableMove:
             target.write_versions(take_rows(rows, ends_of(starts_of(numbers_of(rows, ID)))))
 
     def _write_events(self, task: int, changes: pa.Table) -> None:
-        """Rewrite the runs that cover their ids. Ids must ascend from run to run, but those of partitions interleave."""
+        """Add changes to the events of a task, by rewriting the runs whose ranges of ids include them.
+
+        Appending would not do: ids must ascend from run to run, but those of the previous partitions interleave.
+        """
         target = self.targets[task]
         assert isinstance(target, EventTable)
         target.note_keys(changes)

@@ -255,7 +255,7 @@ class ReplacedTasks:
         return ends | {place: min(offset, ends[place]) for place, (offset, _) in later_records.items()}
 
     def _read_on(self, stages: Stages, ends: _Offsets) -> AsyncIterator[RecordColumns]:
-        """Yield the records that some stages lack. Each has at least the offset of its foremost view afterwards."""
+        """Yield the records that some stages lack: up to the ``ends``, and at least up to the offset of their foremost view."""
         begins = {place: stages[place].next_offset for place in ends}
         return self._read(begins, {place: max(end, stages[place].live_offset) for place, end in ends.items()})
 

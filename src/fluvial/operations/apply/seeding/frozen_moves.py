@@ -91,7 +91,10 @@ class FrozenMove:
         return with_columns(rows, {column: ids})
 
     def _divide(self, rows: pa.Table, partition: int, moved_scopes: Sequence[I64]) -> Iterator[tuple[int, pa.Table]]:
-        """Yield the rows of each new partition. An output without the key follows its input."""
+        """Yield the rows of each new partition.
+
+        Rows without the key go to the partition that has got input with their scope. ``moved_scopes`` lists these by partition.
+        """
         key = self._stateful.key_column
         if key is not None and key in rows.schema.names:
             time = self._table.schema.field(self._table.declared.time)

@@ -198,7 +198,11 @@ def _follow_partials(node: Total, columns: Sequence[str], inputs: Lacks) -> Iter
 
 
 def _adapt_totals(stateful: FirstStatefulNode, stored: StoredState, target: FrozenContents) -> Adaptation | None:
-    """Return how stored totals give the totals of a node, or None if their groups are too coarse."""
+    """Return how stored totals give the totals of a node, or None if their groups are too coarse.
+
+    Each column of the node has "offers": the stored values with its meaning. The columns of a unit take offers that lack the
+    same events, as few as possible. If there are none, these columns begin empty.
+    """
     own_groups = {group for group in target.groups if any(value.needs_group(group) for value in target.values)}
     if not set(target.groups) - own_groups <= set(stored.contents.groups):
         return None

@@ -167,8 +167,8 @@ class ExpiredInput:
     def _choose_outcome(self) -> _Outcome:
         """Decide whether single columns or whole rows do without expired events.
 
-        Only new columns may lack them. If an existing column would, it is better to keep some more rows as they are, provided
-        that this suffices.
+        Only new columns may lack them. If an existing column would, the outcome is computed again without the frozen states that
+        cause this, so that more rows stay frozen. That outcome is chosen if its computed rows lack no events.
         """
         view = self._view
         frozen = {digest: time for table in self._tables for digest, time in table.find_frozen_times(view).items()}

@@ -65,7 +65,10 @@ class StoredInput:
 
 
 class SplitRowsInput(StoredInput):
-    """Reads only the rows whose records are in several partitions, because only the router has known their order."""
+    """Reads only the rows whose records are in several partitions, because only the router has known their order.
+
+    `StoredInput` reads the table. Only the way in which the rows enter the reference differs.
+    """
 
     def _set_rows(self, reference: ViewReference, parts: Iterator[pa.Table]) -> None:
         reference.choose_split_rows(self._table, parts)
