@@ -1,14 +1,14 @@
 """Builds a `Catalog` from the declarations that `fluvial apply` has stored, and the Python files of this machine.
 
-The stored declarations are called applied, and those that the next `fluvial apply` would store are called proposed. The functions
-here block, because they read Kafka or files.
+The declarations that the next `fluvial apply` would store are called "proposed". The functions here block, because they read
+Kafka or files.
 
 The applied declarations name Python functions, whose code must come from local files. A function that the files lack, or have in
 another version, is replaced by a `MissingFunction` with its name and types. So each view keeps its deployed plan, and
 `Catalog.unavailable` names the views that this process cannot compute.
 
-To translate declarations means to turn their Python pipelines into SQL. Generated SQL is written by the upgrade that converts the
-pipelines of an earlier release, and is in no file of the user.
+To "translate" declarations means to turn their Python pipelines into SQL. "Generated" SQL is written by the upgrade that converts
+the pipelines of an earlier release, and is in no file of the user.
 """
 
 import logging

@@ -1,7 +1,6 @@
 """The names of the topics and the consumer group that a copier uses.
 
-A copier is the service that copies a source, which is a topic of another system, into the topic of a table. The argument
-``topic`` is always the full name of that table's topic.
+The argument ``topic`` is always the full name of the table's topic that the copier fills.
 """
 
 from fluvial.settings import KafkaSettings

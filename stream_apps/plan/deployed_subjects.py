@@ -1,7 +1,6 @@
 """Asks the schema registry which subjects exist, while declarations are loaded.
 
-A subject is the name under which the registry keeps the schemas of a topic. `shipped_need` concludes from the subjects of result
-topics whether a built-in application is deployed.
+`shipped_need` concludes from the subjects of result topics whether a built-in application is deployed.
 """
 
 from collections.abc import Callable

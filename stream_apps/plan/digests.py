@@ -1,7 +1,6 @@
 """Digests, by which a checkpoint says which declaration its state belongs to.
 
-A digest is a short hash. The operators of tables and views compare theirs with the one in a checkpoint before
-they continue its state.
+The operators of tables and views compare their digest with the one in a checkpoint before they continue its state.
 """
 
 import hashlib

@@ -1,8 +1,7 @@
 """Loads the SQL files and Python modules that the settings name, and plans them into a `Catalog`.
 
 Loading has two halves: `read_files` parses or imports the files, and `plan_declarations` adds the shipped applications and runs
-the planner. Shipped applications are the sets of tables and views that are built into fluvial. To load the declarations that a
-deployment has stored instead, use `applied_loading`.
+the planner. To load the declarations that a deployment has stored instead, use `applied_loading`.
 """
 
 import codecs

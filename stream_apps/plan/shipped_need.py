@@ -1,9 +1,9 @@
 """Decides which of the shipped applications are deployed together with a user's declarations.
 
-A shipped application is a set of tables and views that is built into fluvial. `APPLICATIONS` has the names of the views of each.
-The setting ``worker.shipped`` chooses all, none or one of them, or is "auto". With "auto", a user with SQL and no pipelines gets
-the applications that are read, named in ``worker.pipelines``, or already deployed. Other users get all applications whose names
-they have not taken.
+`loading` asks this. An "application" is a set of tables and views, and `APPLICATIONS` has the names of the views of each. The
+setting ``worker.shipped`` chooses all, none or one of them, or is "auto". With "auto", a user with SQL and no pipelines gets the
+applications that are read, named in ``worker.pipelines``, or already deployed. Other users get all applications whose names they
+have not taken.
 """
 
 import logging

@@ -1,8 +1,7 @@
 """Lets a view continue the rows of a pipeline whose events are gone.
 
-Earlier releases ran pipelines without views, and the conversion is the part of an upgrade that replaces each by a view. It also
-generates SQL, which the deployment stores. The conversion stores what the missing events have added to each row in a table of
-carried rows. The view then is
+The "conversion", which replaces the pipelines of earlier releases by views, generates SQL that the deployment stores. It keeps
+what the missing events have added to each row in a table of carried rows. The view then is
 
     SELECT key, window_start, window_end, sum(count) AS count, max(max) AS max, …
     FROM (FROM (its declared query) UNION ALL BY NAME FROM the carried rows) GROUP BY key, window_start, window_end

@@ -1,8 +1,8 @@
 """Keeps monitoring from reporting lost records for a view that is complete nevertheless.
 
-An upgrade converts the pipelines of earlier releases into views. Their tables lack the records that Kafka had deleted by then,
-which is called a gap. A gap is covered for a view that continues the pipeline's stored rows, the carried rows, because these
-include the lost records. The conversion notes the covered gaps in comments of the SQL that it generates.
+An upgrade converts the pipelines of earlier releases into views. Their tables lack the records that Kafka had deleted by then.
+Such a gap is "covered" for a view that continues the pipeline's rows as carried rows, because these include the lost records. The
+conversion notes the covered gaps in comments of the SQL that it generates.
 """
 
 import json

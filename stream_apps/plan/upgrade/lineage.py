@@ -1,7 +1,7 @@
 """Finds the expression behind each column of a query, through its subqueries.
 
 The conversion of old pipelines into views uses this to tell which aggregate computes a column, and so how stored values are
-merged with new ones. A `Tree` is a part of DuckDB's syntax tree. The module works on the syntax alone.
+merged with new ones. The module works on the syntax alone.
 """
 
 from collections.abc import Collection, Mapping

@@ -3,10 +3,9 @@
 Nothing here runs until a stored digest is not that of a present plan, or a rebuild looks for a way to keep more history. Each
 version builds on the one before, so they are planned together. Every step here decides digests, and must stay as it is.
 
-A version is one generation of the planner, from 1 to 8. A `ReleasedPlan` has the nodes of one version, and those of all earlier
-ones. From version 6 on, it can also have a compact plan, which stores no single events. A variant is a slower plan that keeps
-more results of expired events. A plan suits a retention if it needs no expired events. To scan a view means to take its changes
-instead of including its query.
+A `ReleasedPlan` has the nodes of one version of the planner, from 1 to 8, and those of all earlier ones. From version 6 on, it
+can also have a compact plan. A "variant" is a slower plan that keeps more results of expired events. A plan "suits" a retention
+if it needs no expired events.
 """
 
 from collections.abc import Callable, Mapping, Sequence

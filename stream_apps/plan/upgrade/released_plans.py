@@ -15,7 +15,7 @@ rebuilt, and a released version of the planner never changes. `released_planner`
 Versions 2 to 4 are deployed too: a rebuild chose one if no newer plan could continue the view's frozen states.
 
 `ReleasedPlan` is a view with such a plan. The functions below tell commands which topics these plans use, and which faults they
-have. A `SpecialCase` is SQL whose direct translation would be wrong or imprecise, and a compact plan stores no single events.
+have. A `SpecialCase` is SQL whose direct translation would be wrong or imprecise.
 """
 
 from collections.abc import Iterable, Mapping

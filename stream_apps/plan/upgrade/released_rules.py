@@ -1,9 +1,8 @@
 """The rules of each released version of the planner. These lists never change.
 
 `released_planner` calls these functions to reproduce the plan with which a view was deployed. A version is a number from 1 to 8;
-`released_plans` says what each has added. A rule rewrites nodes into cheaper ones with the same rows, and a plan is passed around
-as its last node. The functions call the rules of the present planner. Before such a rule changes its result, copy its old form
-here. The digests that the tests pin show when that is needed.
+`released_plans` says what each has added. A plan is passed around as its last node. The functions call the rules of the present
+planner. Before such a rule changes its result, copy its old form here. The digests that the tests pin show when that is needed.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -3,10 +3,10 @@
 SELECT meter, median(power) … GROUP BY meter    Recompute: reads the rows of each changed meter
 SELECT site, avg(power) … GROUP BY site         Total in each partition → Exchange by site → Recompute of the partial sums
 
-Counts, sums, means and extremes become a `Total`, which stores partial results for each group. Other aggregates become a
-`Recompute`, whose scope is the group. ``groups`` are the expressions of ``GROUP BY``, and ``calls`` the aggregate calls, both as
-syntax trees. A signature is a text that is equal for equal expressions. Sketches, and aggregates that can run before a join, are
-handed to the modules `sketches` and `compact.aggregates`.
+Counts, sums, means and extremes become a `Total`. Other aggregates become a `Recompute`, whose scope is the group. ``groups`` are
+the expressions of ``GROUP BY``, and ``calls`` the aggregate calls, both as syntax trees. A "signature" is a text that is equal
+for equal expressions. Sketches, and aggregates that can run before a join, are handed to the modules `sketches` and
+`compact.aggregates`.
 """
 
 from collections.abc import Mapping, Sequence

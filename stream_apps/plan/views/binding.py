@@ -1,8 +1,8 @@
 """Checks the names and types in a view with DuckDB's binder, and explains its errors.
 
-To bind a query means to resolve its names and types without running it. Each table is represented by a stand-in: a temporary view
-with one row of typed nulls. An error becomes a `PipelineError` with the location in the user's file and a hint. Some hints come
-from habits, which are spellings from other SQL dialects that DuckDB lacks.
+Each table is represented by a "stand-in": a temporary view with one row of typed nulls. An error becomes a `PipelineError` with
+the location in the user's file and a hint. Some hints come from "habits", which are spellings from other SQL dialects that DuckDB
+lacks.
 """
 
 import re

@@ -1,8 +1,7 @@
 """Creates the columns of a view's plan, and the basic nodes: scans, filters, computed columns, exchanges and unions.
 
 The translation of a query and all rules share one `Builder` for each view. A column gets a generated name such as ``__c7``, and
-DuckDB's binder gives it a type. SQL over nodes reads them as the tables ``__input0``, ``__input1`` and so on. A `Tree` is a part
-of DuckDB's syntax tree. The traits of a node are what is known about its rows, such as their key and partitioning.
+DuckDB's binder gives it a type. SQL over nodes reads them as the tables ``__input0``, ``__input1`` and so on.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Adds the materialized views to a catalog. Each gets the plan that a new view would run, and a way to find its other plans.
 
-The pass `plan_views` calls `CatalogViews.add_view` for each view. ``graph`` is the unfinished catalog. A plan suits a retention
+The pass `plan_views` calls `CatalogViews.add_view` for each view. ``graph`` is the unfinished catalog. A plan "suits" a retention
 if it needs no expired events. The other plans of a view are the slower alternatives and the plans of earlier releases. They are
 only made on demand, such as when a checkpoint names one of them.
 """

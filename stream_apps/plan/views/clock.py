@@ -1,7 +1,7 @@
 """Recognises the calls by which a query reads the clock, such as ``now()``. In a view, the clock is the time of the epoch.
 
 A view may only compare the clock with a value of each row. A worker stores the rows in the order of that value, and so finds the
-rows whose comparison changes as time passes. A `Tree` is a part of DuckDB's syntax tree.
+rows whose comparison changes as time passes.
 """
 
 from fluvial.stream_apps.plan.views.syntax import Tree, function_of, walk

@@ -2,9 +2,9 @@
 
 seen IS NULL OR seen < now() - INTERVAL 1 HOUR      becomes      compute a = seen IS NULL → ClockFilter(a OR seen < bound)
 
-The clock is ``now()`` or a similar call. A bound is an expression of the clock alone. A `ClockFilter` node stores its rows in the
-order of the compared value, and passes on those for which the condition changes as the bounds move. The other functions here
-bring comparisons into that form, and find the calls that cannot be brought into it. All work on DuckDB's syntax trees.
+`filters` calls this. A "bound" is an expression of the clock (``now()`` or a similar call) alone. A `ClockFilter` node stores its
+rows in the order of the compared value, and passes on those for which the condition changes as the bounds move. The other
+functions here bring comparisons into that form, and find the calls that cannot be brought into it.
 """
 
 from dataclasses import replace

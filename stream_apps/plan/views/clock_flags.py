@@ -2,9 +2,8 @@
 
 sum(x) FILTER (t >= current_date)       becomes     ClockFilter(f = t >= bound) → sum(x) FILTER (f)
 
-The clock is ``now()`` or a similar call, and a bound is an expression of the clock alone. A `ClockFilter` with a flag passes on
-all rows, and replaces a row when its flag changes. A bound is stepping if it jumps, like the start of the day, and sliding if it
-moves continuously.
+A "bound" is an expression of the clock alone. A `ClockFilter` with a flag passes on all rows, and replaces a row when its flag
+changes. A bound is "stepping" if it jumps, like the start of the day, and "sliding" if it moves continuously.
 """
 
 from collections.abc import Callable

@@ -2,9 +2,9 @@
 
 `fluvial explain`, the API and the warnings about slow views use these texts, in which a node is called a step.
 
-The cost follows from the node's `Access` to each input: its scope (the columns in which rows must agree), its position (the
-column that orders a scope), and its reach (how far before and after its position an output row reads). A changed row affects the
-output rows whose reach includes it, and computing these reads their reach in every input.
+The cost follows from the node's `Access` to each input: its scope, its position, and its reach (how far before and after its
+position an output row reads). A changed row affects the output rows whose reach includes it, and computing these reads their
+reach in every input.
 """
 
 from collections.abc import Iterable, Iterator

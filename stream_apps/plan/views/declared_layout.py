@@ -4,10 +4,9 @@
     key = 'device', time = 'seen', bucket = 'day'     → ((device, day), seen DESC, …)
     order = 'uses DESC' … LIMIT 10                    → ((fluvial_shard), fluvial_place, …), with one shard
 
-A layout is mainly the primary key, as on the right. A bucket is a day, month or year in the partition key. A shard number takes
-the place of the partition key if there is none. In a top N, the placed columns are the last columns of the order, which the
-primary key replaces by the row's rank, ``fluvial_place``, to avoid tombstones. Deployments store these layouts, so other choices
-would replace their tables.
+The primary keys are on the right. A shard number takes the place of the partition key if there is none. In a top N, the "placed"
+columns are the last columns of the order, which the primary key replaces by the row's rank, ``fluvial_place``, to avoid
+tombstones. Deployments store these layouts, so other choices would replace their tables.
 """
 
 from collections.abc import Mapping, Sequence

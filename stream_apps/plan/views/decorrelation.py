@@ -5,9 +5,9 @@
 (SELECT power FROM readings r WHERE r.device = d.device AND power > d.rated)        the rows themselves
 (SELECT power FROM readings r WHERE … AND r.t <= d.t ORDER BY t DESC LIMIT 1)       the same, for an ASOF join
 
-The outer row is the row of the surrounding query, and the inner rows are those that the subquery reads. A key is an inner value
-that the subquery's ``WHERE`` equates with an outer value. `decorrelate` applies the subquery's grouping and limit to each key,
-and `subquery_joins` then builds the join. Queries and conditions are DuckDB's syntax trees, with resolved names.
+A "key" is a value of the subquery's own, inner rows that its ``WHERE`` equates with a value of the surrounding, outer query.
+`decorrelate` applies the subquery's grouping and limit to each key, and `subquery_joins` then builds the join. The names in its
+syntax trees are already resolved.
 """
 
 from collections.abc import Mapping, Sequence

@@ -4,9 +4,9 @@
     SELECT country, count(*) FROM orders GROUP BY ALL                        → ((country), …)
     SELECT amount FROM orders                                                → ((fluvial_shard), …)
 
-A layout is mainly the primary key, as on the right. The view's key becomes the partition key. A view with a time also gets a
-bucket there, which is the day or the month. Without a key, a shard number spreads the rows over partitions. Deployments have
-stored these layouts, so the choices must not change.
+The primary keys are on the right. The view's key becomes the partition key. A view with a time also gets a bucket there, which is
+the day or the month. Without a key, a shard number spreads the rows over partitions. Deployments have stored these layouts, so
+the choices must not change.
 """
 
 import re

@@ -6,7 +6,7 @@ SELECT shop, x … QUALIFY row_number() OVER (PARTITION BY shop ORDER BY x) <= 3
 
 An order ends before its first expression that is no column of the view, because the table does not have its values.
 
-The functions take DuckDB's syntax tree of a query, and in ``columns`` the names of its result columns.
+`reading_hints` and `order_advice` use this. ``columns`` always has the names of the query's result columns.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,7 @@
 """Applies conditions as early as possible, so that rows which they drop are neither computed, nor sent, nor stored.
 
-Conditions are DuckDB's syntax trees. A plain condition becomes a `Map` node, and can turn a ranking into a top N. A comparison
-with the clock, such as ``t < now()``, becomes a `ClockFilter` node. That either drops rows, or adds the result of the comparison
-as a boolean column, called a flag.
+A plain condition becomes a `Map` node, and can turn a ranking into a top N. A comparison with the clock, such as ``t < now()``,
+becomes a `ClockFilter` node. That either drops rows, or adds the result of the comparison as a boolean column, called a "flag".
 """
 
 from collections.abc import Sequence

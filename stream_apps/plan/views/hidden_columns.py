@@ -3,7 +3,7 @@
 With ``price(product) AS (SELECT price FROM products WHERE id = product)``, the call ``price(id)`` must not compare a product's
 id with itself. DuckDB avoids that in a select list, by adding the name of the table. Elsewhere it confuses them silently.
 
-Such a column is hidden: a name inside the macro's body shadows it. The expansion of macros qualifies the columns of an argument
+Such a column is "hidden": a name inside the macro's body shadows it. The expansion of macros qualifies the columns of an argument
 where DuckDB does, and refuses a call in which a column is still hidden. A `Scope` here says which tables and lambda parameters
 are visible at one place of DuckDB's syntax tree.
 """

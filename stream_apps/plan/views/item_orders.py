@@ -10,8 +10,8 @@ becomes, with the sort keys ``fluvial_order_0`` and ``fluvial_order_1``,
 The first key keeps the items of a list together if a group has several lists. A view or a ``WITH`` query is copied into its
 reader, so that others don't see the added columns.
 
-`open_orders` uses the keys to sort aggregates such as ``list(stop)``. The functions work on DuckDB's syntax trees. A `Scope` here
-says which tables and ``WITH`` queries are visible at one place of such a tree.
+`open_orders` uses the keys to sort aggregates such as ``list(stop)``. A `Scope` here says which tables and ``WITH`` queries are
+visible at one place of a syntax tree.
 """
 
 from collections.abc import Collection, Sequence

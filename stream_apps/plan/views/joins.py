@@ -1,15 +1,14 @@
 """Plans joins, and subqueries in expressions. The scope is what both sides must have in common.
 
-One side is the anchor: an output row has the position of its row there. A changed row of the anchor only reads its own matches.
+One side is the "anchor": an output row has the position of its row there. A changed row of the anchor only reads its own matches.
 
     a JOIN b ON a.k = b.k                                      scope k; all rows of b
     … AND b.t BETWEEN a.t AND a.t + INTERVAL 1 MINUTE          scope k, position t; the next minute of b
     a ASOF JOIN b ON a.k = b.k AND a.t >= b.t                  scope k, position t; one row of b before
 
-Each input gets an `Access`: the scope is the join key, the position is the column that orders the rows of one key, and the reach
-says how far from the anchor's position matches can be. Both sides are repartitioned by the key unless they are already
-partitioned alike. An inner join on equal keys becomes a `DeltaJoin`, which stores no output. Conditions are DuckDB's syntax
-trees.
+Each input gets an `Access`: the scope is the join key, and the reach says how far from the anchor's position matches can be. Both
+sides are repartitioned by the key unless they are already partitioned alike. An inner join on equal keys becomes a `DeltaJoin`,
+which stores no output.
 """
 
 from collections.abc import Mapping, Sequence

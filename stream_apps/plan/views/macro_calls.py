@@ -4,8 +4,8 @@ gross(price) with gross(net, rate := 0.19) AS net * (1 + rate)      becomes     
 FROM large(orders) with large(t) AS TABLE FROM query_table(t) …     becomes      FROM (FROM orders …)
 
 `MacroExpander` rewrites DuckDB's syntax tree. Besides the user's macros, it expands the table functions for time series, such as
-``hold``, and a few of DuckDB's own macros. A form is one overload of a macro. A `Scope` here says which names are visible at one
-place of the tree, and `Origins` remembers where each part was written, for error messages.
+``hold``, and a few of DuckDB's own macros. A "form" is one overload of a macro. A `Scope` here says which names are visible at
+one place of the tree, and `Origins` remembers where each part was written, for error messages.
 """
 
 from collections.abc import Mapping, Sequence
@@ -75,7 +75,10 @@ def _describe_built_in(name: str) -> Macro:
 
 
 class MacroExpander(ScopedRewriter):
-    """Expands the macros in one view. ``macros`` are by their names in lower case, and call each other in no cycle."""
+    """Expands the macros in one view. ``macros`` are by their names in lower case, and call each other in no cycle.
+
+    The base class `ScopedRewriter` walks the tree, and calls `replace_part` for each part and `finish_query` for each query.
+    """
 
     def __init__(self, view: View, macros: Mapping[str, Macro], origins: Origins) -> None:
         self._view = view

@@ -5,9 +5,9 @@ stddev(x)                             a centre near the mean, and the sums of th
 bool_and(x), count_if(x)              how many values there are, and how many are true
 quantile_sketch(x)                    the sketch; see `sketches`
 
-The right column shows the partial results that are stored for each group. An aggregate is mergeable if the partial results of two
-sets of rows can be combined, so that a change does not read its whole group. A pick is an aggregate that returns the value of one
-row, like ``arg_max``. If a removal makes a partial result stale, the group is computed again from its rows.
+The right column shows the partial results that are stored for each group. An aggregate is "mergeable" if the partial results of
+two sets of rows can be combined, so that a change does not read its whole group. A "pick" is an aggregate that returns the value
+of one row, like ``arg_max``. If a removal makes a partial result stale, the group is computed again from its rows.
 """
 
 import re
@@ -52,7 +52,11 @@ def is_mergeable(builder: Builder, call: Tree) -> bool:
 
 
 class MergeablePlanner(TotalPlanner):
-    """Collects the partial columns of one `Total` node, for all aggregates that `is_mergeable` accepts."""
+    """Collects the partial columns of one `Total` node, for all aggregates that `is_mergeable` accepts.
+
+    The base class `TotalPlanner` builds the node. Its `_add_partial`, `_add_count` and `_add_extreme` create the columns, and its
+    ``_stale_conditions`` collect the SQL conditions under which a group must be computed again after a removal.
+    """
 
     def __init__(self, builder: Builder, node: Node, key: tuple[str, ...]) -> None:
         super().__init__(builder, node, key)

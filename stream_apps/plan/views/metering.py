@@ -2,12 +2,12 @@
 
 list_sum(range(n))      becomes, in short,      list_sum(CASE WHEN __reserve(8 * n) THEN range(n) END)
 
-This happens when a statement is run, so plans and their digests do not change. Most statements have no such call, and stay as
-they are.
+Workers and the audit do this when they run a statement, so plans and their digests do not change. Most statements have no such
+call, and stay as they are.
 
-To meter an expression means to wrap it in such a check. A formula, from `value_sizes`, gives the size of a function's result in
-bytes as SQL over its arguments ``__a0``, ``__a1`` and so on. A loop is a call such as ``list_transform``, which runs a lambda
-function for each item. A vector is the batch of rows that DuckDB evaluates at once.
+To "meter" an expression means to wrap it in such a check. A formula, from `value_sizes`, gives the size of a function's result in
+bytes as SQL over its arguments ``__a0``, ``__a1`` and so on. A "loop" is a call such as ``list_transform``, which runs a lambda
+function for each item. A "vector" is the batch of rows that DuckDB evaluates at once.
 """
 
 import re

@@ -4,9 +4,6 @@ The planner creates these frozen dataclasses, and a worker has a runner for each
 runs for it, which reads the inputs as ``__input0``, ``__input1`` and so on. Each column has a name such as ``__c7`` that is
 unique in the view, and keeps it from node to node.
 
-A scope is the set of input rows on which an output row depends, such as a group, and a position orders the rows within a scope. A
-total is an aggregate that is updated from changes alone. It keeps partial results, such as the sum and the count of a mean.
-
 The fields of these classes are hashed into the digest of a plan, and so are part of the stored format, unless they have
 ``repr=False``: see `fluvial.stream_apps.plan.views.digests`.
 """

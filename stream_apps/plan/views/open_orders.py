@@ -4,7 +4,7 @@ list(a), any_value(b)      becomes     list(a ORDER BY a, b), any_value(b ORDER 
 list(DISTINCT a)           becomes     list(DISTINCT a ORDER BY a)
 LIMIT 3, DISTINCT ON (a)   get         ORDER BY ALL
 
-Such an aggregate or limit without ``ORDER BY`` is called open. The aggregates of a query share one order, so the items of their
+Such an aggregate or limit without ``ORDER BY`` is called "open". The aggregates of a query share one order, so the items of their
 lists belong together as they do in DuckDB. If the rows come from a sorted query or from a written list, the user means that
 order. Nothing is chosen then, and a later check in `refusals` asks for an ``ORDER BY``. Items that were taken out of a list keep
 its order, for which `ItemNumberer` adds their positions.

@@ -4,7 +4,7 @@
 … GROUP BY shop, day ORDER BY shop, day          order = 'day', because the key is shop
 
 Cassandra only sorts within a partition. The view's option ``key`` chooses the partition key, and ``order`` the clustering
-columns. A global top is a top N of all rows, such as a ``LIMIT``.
+columns. A "global top" is a top N of all rows, such as a ``LIMIT``.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,8 +1,8 @@
 """Remembers where the parts of a rewritten query were written, so that errors point to the user's text.
 
-An origin is a file, line and column. The expansion of macros combines syntax trees from several texts, in which DuckDB's byte
-offsets would be ambiguous. So `Origins.parse` replaces each offset by the index of an origin. `Origins.print` turns the combined
-tree into a text, and returns a `MappedLocation`, which maps each position in that text back to its origin.
+An "origin" here is a file, line and column. The expansion of macros combines syntax trees from several texts, in which DuckDB's
+byte offsets would be ambiguous. So `Origins.parse` replaces each offset by the index of an origin. `Origins.print` turns the
+combined tree into a text, and returns a `MappedLocation`, which maps each position in that text back to its origin.
 """
 
 import json

@@ -1,12 +1,12 @@
 """Gives each mean a count of its own, which it would otherwise share with other aggregates.
 
 Aggregates of a group normally share equal partial results. If a mean is added after events have expired, its sum lacks these
-events, while a shared count would include them. So the plan variant "separate" gives the mean an own filter: a condition that is
-always true, but whose text makes its partial results differ from all others.
+events, while a shared count would include them. So the plan variant "separate" gives the mean an "own filter": a condition that
+is always true, but whose text makes its partial results differ from all others.
 
 avg(power)        becomes        avg(power) FILTER (WHERE 'own count of avg' IS NOT NULL OR power IS NULL)
 
-Early totals are totals of events before a join. A plan with them does the same for each aggregate that combines several, like
+"Early totals" are totals of events before a join. A plan with them does the same for each aggregate that combines several, like
 ``sum(paid - fee)``, or that needs further groups, like ``count(DISTINCT visitor)``. The filter also names these further groups,
 the aggregate's own groups, in which the totals of expired events may have null.
 """

@@ -1,6 +1,6 @@
 """Warns about views whose Cassandra partitions would fill up with rows or tombstones.
 
-The warnings follow from the outline and the table's layout. A moving column is one whose value ordinary events change, like a
+The warnings follow from the outline and the table's layout. A "moving" column is one whose value ordinary events change, like a
 count. As a clustering column, it leaves a tombstone with each change.
 """
 

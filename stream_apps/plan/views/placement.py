@@ -1,14 +1,9 @@
 """Tells which task has the rows of a node, and whether an id stays in that task. The planner, resizes and workers use it.
 
-A node is *gathered* if one task has all rows of each of its keys. It is *partial* if each task computes a result from its own
-rows, and a later node merges these.
-
 The offsets of a task order the versions of its rows, so two tasks must never change the same id. Nodes with a state ensure that:
 the ids of a gathered node depend on its key, and those of a partial node on its task. But an exchange keeps the ids of its input.
 If an update can change the key of the exchange, one task gets the removal and another the addition. Such an exchange is called
-unsafe if no later node gives the rows new ids.
-
-A routed division is one whose tasks are the partitions of task topics, which holds for all divisions but 0.
+"unsafe" if no later node gives the rows new ids.
 """
 
 from collections.abc import Sequence, Set

@@ -1,8 +1,7 @@
 """`PlannedView`, which is all that workers, sinks and commands know about a materialized view.
 
 A view can have several plans, which compute the same rows with different nodes. `Approach` has the choices that lead to each, and
-`OtherPlans` makes them on demand. A released plan is one that an earlier release gave the view. A place is where a node runs: in
-the partitions of a table, or in those of the shuffle topic. Importing this module loads neither DuckDB nor Arrow.
+`OtherPlans` makes them on demand. Importing this module loads neither DuckDB nor Arrow.
 """
 
 import re

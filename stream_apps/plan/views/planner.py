@@ -5,10 +5,8 @@
    these improvements. Otherwise the first translation is used.
 3. The rules of `stages` rewrite the nodes.
 
-To scan a view means to take its changes, instead of including a copy of its query. An `Approach` says whether joins may be
-reordered, whether the plan is compact (stores no single events), and which variant is wanted. A variant is a slower plan that
-keeps more results of expired events. A plan depends only on the declarations, and never on the data, so every process derives the
-same one.
+An `Approach` says whether joins may be reordered, whether the plan is compact, and which "variant" is wanted: a slower plan that
+keeps more results of expired events. `view_plans` calls this for each approach that it needs.
 """
 
 from collections.abc import Mapping, Sequence

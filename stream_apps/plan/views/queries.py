@@ -1,6 +1,6 @@
 """Translates any query into nodes: its ``WITH`` clause, a ``SELECT`` or a set operation.
 
-`QueryPlanner` takes DuckDB's syntax tree, and returns a `Relation`: the last node, with the names of its columns. To divide a
+`QueryPlanner` takes DuckDB's syntax tree, and returns a `Relation`: the last node, with the names of its columns. To "divide" a
 query means to cut it into nodes that each read little after a change. If a part raises `NotDivisibleError`, the query becomes one
 node that runs its whole text over all rows, which is slow but still right. A `Fallback` records the reason.
 """

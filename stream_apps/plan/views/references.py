@@ -1,7 +1,7 @@
 """Finds the tables and views that a view reads, and where it names them.
 
-The functions search DuckDB's syntax tree. A table can be named in ``FROM``, or as the first argument of a window macro such as
-``tumble``. `locate` maps any part of the tree to its place in the user's file, for error messages.
+A table can be named in ``FROM``, or as the first argument of a window macro such as ``tumble``. `locate` maps any part of the
+tree to its place in the user's file, for error messages.
 """
 
 from collections.abc import Iterator

@@ -2,7 +2,7 @@
 
 `check_deterministic` applies to materialized views. It refuses chance, outside state, unknown table functions, and results that
 depend on an unspecified order of rows. `check_readable` is the weaker check for saved queries and macros, which run in a reader's
-statement. A habit is a spelling from another SQL dialect, for which there is a better hint.
+statement. A "habit" is a spelling from another SQL dialect, for which there is a better hint.
 """
 
 from collections.abc import Collection, Iterator

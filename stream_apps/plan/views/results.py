@@ -1,7 +1,6 @@
 """Derives the schema of a view's result topic.
 
-The topic has a record for each changed row, with the cells that the sink writes to the view's Cassandra table. The version of a
-row is its generation and its offset, which decide which of two writes wins.
+The topic has a record for each changed row, with its version and the cells that the sink writes to the view's Cassandra table.
 """
 
 from typing import Any

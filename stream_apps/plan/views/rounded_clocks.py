@@ -1,6 +1,6 @@
 """Finds the comparisons with the clock whose bounds move in steps, such as ``t >= date_trunc('month', now())``.
 
-A bound is the expression of the clock with which a `ClockFilter` node compares a value of each row. If it moves in steps, all
+A "bound" is the expression of the clock with which a `ClockFilter` node compares a value of each row. If it moves in steps, all
 times within one step compare alike. The planner can then total the events of each step first, and compare only the totals.
 """
 

@@ -3,7 +3,7 @@
 Only these may differ between two correct computations of a view. A tolerance in any other column would hide real differences:
 a billionth of ``epoch(now())`` is almost two seconds.
 
-The audit and `fluvial compare` allow a tolerance in these columns, which are called rounded.
+The audit and `fluvial compare` allow a tolerance in these columns, which are called "rounded".
 """
 
 import re

@@ -1,7 +1,6 @@
 """Checks saved queries and macros with DuckDB's binder, so that their errors appear before anybody reads them.
 
-A saved query is a ``CREATE VIEW`` without ``MATERIALIZED``. To bind it means to check its names and types. For that, each table
-is represented by a stand-in: a temporary view with one row of typed nulls.
+Each table is represented by a "stand-in": a temporary view with one row of typed nulls.
 
 A saved query runs in a reader's statement, which may use the clock, chance, and tables that workers don't have, such as
 ``alerts``. So this only refuses what no statement can do. A query that reads such a table is not bound until it is read.

@@ -1,9 +1,8 @@
 """Plans one ``SELECT``, clause by clause in the order in which SQL evaluates them.
 
 `SelectPlanner` gets the planned ``FROM``, and adds nodes for ``WHERE``, ``GROUP BY``, ``HAVING``, window functions, ``QUALIFY``,
-the select list, ``DISTINCT`` and ``LIMIT``. Expressions are DuckDB's syntax trees. To lift a subquery means to add a node that
-computes it as a column. A flag is a column with the result of a comparison with the clock. `NotDivisibleError` makes the caller
-run the query as a single node.
+the select list, ``DISTINCT`` and ``LIMIT``. To "lift" a subquery means to add a node that computes it as a column. A "flag" is a
+column with the result of a comparison with the clock. `NotDivisibleError` makes the caller run the query as a single node.
 """
 
 from collections.abc import Sequence

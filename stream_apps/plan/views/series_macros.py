@@ -12,8 +12,8 @@
 ``_ts_within(time, earliest, latest)`` returns ``time``. The other arguments tell the planner's analysis of expiry between which
 times the value lies.
 
-`time_series` implements the table functions ``hold``, ``increase`` and ``resample``. A reading is one row of a series, and the
-gap is the longest time that may lie between two neighbouring readings.
+`time_series` implements the table functions ``hold``, ``increase`` and ``resample``. A "reading" here is one row of a series, and
+the "gap" is the longest time that may lie between two neighbouring readings.
 """
 
 from typing import NamedTuple

@@ -1,7 +1,6 @@
 """Recognises queries with at most one row. Their ``LIMIT`` needs no order.
 
-The functions work on DuckDB's syntax trees. ``single_tables`` has the lower-case names of the visible ``WITH`` queries that are
-known to have at most one row.
+``single_tables`` has the lower-case names of the visible ``WITH`` queries that are known to have at most one row.
 """
 
 from collections.abc import Iterator, Set

@@ -1,8 +1,7 @@
 """Defines sketches in plain SQL. Views store their values, so no constant or formula here may change.
 
-A sketch is a small, mergeable summary of many values, from which quantiles or the number of distinct values are estimated. Each
-DuckDB database of fluvial defines the `SKETCH_MACROS`. A sketch is stored as a sorted ``BIGINT[]``, or null if it has no values.
-Each item is an entry ``slot * 2^44 + payload``:
+Each DuckDB database of fluvial defines the `SKETCH_MACROS`. A sketch is stored as a sorted ``BIGINT[]``, or null if it has no
+values. Each item is an entry ``slot * 2^44 + payload``:
 
     quantile sketch    slot > 0: a logarithmic bin       payload: how many values it has      merged by sum
     distinct sketch    slot < 0: a word of a bitmap      payload: 44 bits of that bitmap      merged by bit_or

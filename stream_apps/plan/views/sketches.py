@@ -12,9 +12,9 @@ and continues like the last branch.
 A group of events with the table's key needs none of this, because it is in one task, and rarely loses a row. If all of its
 sketches are quantile sketches, they are partial results of a single `Reduce`.
 
-A sketch is a list that summarizes many values, for quantiles or distinct counts. Each item, called an entry, combines a slot and
-a payload. In a quantile sketch, these are a logarithmic bin and its number of values. In a distinct sketch, they are the number
-of a word in a bitmap and its bits. A `Reduce` is an aggregate node that stores only its results.
+Each item of a sketch, an "entry", combines a "slot" and a "payload". In a quantile sketch, these are a logarithmic bin and its
+number of values. In a distinct sketch, they are the number of a word in a bitmap and its bits. A `Reduce` is an aggregate node
+that stores only its results.
 """
 
 from collections.abc import Callable, Sequence

@@ -3,9 +3,8 @@
 Each rule has a file in `rules` or `compact`, whose docstring shows a plan before and after it. Most rules replace a single
 node, and `each_node` applies them to a whole plan. From the stage "share and prune" on, a plan has no unused columns.
 
-`planner` calls `apply_stages` on the translation of a query. A plan is passed around as its last node, ``root``. A stage here is
-a group of rules, and is unrelated to the stages of a worker. In their names, a total is an aggregate that is updated from changes
-alone, and a top is a top N.
+`planner` calls `apply_stages` on the translation of a query. A plan is passed around as its last node, ``root``. A "stage" here
+is a group of rules, and is unrelated to the stages of a worker. In the names of rules, a "top" is a top N.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
 """The steps that store a table and run the nodes of a view, and the descriptions that their checkpoints store.
 
-A step is what a worker runs on each partition of a topic. A description is a dict with a text for each part of a declaration,
-such as a column or an option. `fluvial plan` compares the stored description with the present one to say what has changed.
+A "description" is a dict with a text for each part of a declaration, such as a column or an option. `fluvial plan` compares the
+stored description with the present one to say what has changed.
 """
 
 import re

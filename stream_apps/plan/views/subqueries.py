@@ -1,8 +1,7 @@
 """Plans the subqueries in expressions. Each becomes a node that adds a column, and reads the subquery's rows as ``__input1``.
 
-A correlated subquery reads columns of the outer row, which is the row of the surrounding query. If it can be decorrelated, which
-means computed once for all keys, it becomes a join instead. ``IN`` and ``EXISTS`` can become semi joins. Expressions are DuckDB's
-syntax trees, and are called resolved once their names are replaced by the columns of nodes.
+If `decorrelation` can compute a correlated subquery once for all keys, it becomes a join instead. ``IN`` and ``EXISTS`` can
+become semi joins. Expressions are called "resolved" once their names are replaced by the columns of nodes.
 """
 
 from collections.abc import Sequence

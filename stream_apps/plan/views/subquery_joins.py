@@ -4,9 +4,9 @@ FROM devices d, LATERAL (…) latest                  devices INNER JOIN latest
 SELECT (SELECT count(*) …) FROM devices             devices LEFT JOIN counts, then coalesce(count, 0)
 FROM readings WHERE t = (SELECT max(t) …)           readings INNER JOIN maxima, with t in the key
 
-The outer rows are those of the surrounding query. `Decorrelated` has the subquery's rows, the conditions that match them with an
-outer row, and its items, which are the expressions of its select list. A subquery that is a total has a result even for a key
-without rows. One that is nearest takes only the row closest in time, and becomes an ``ASOF`` join.
+`Decorrelated` has the subquery's rows, the conditions that match them with an outer row, and its "items", which are the
+expressions of its select list. A subquery that is a total has a result even for a key without rows. One that is "nearest" takes
+only the row closest in time, and becomes an ``ASOF`` join.
 """
 
 from collections.abc import Collection, Sequence

@@ -1,9 +1,4 @@
-"""Derives the Kafka topic, the record key and the Avro schema of a table that is declared in SQL.
-
-A changing table is one with a primary key, whose records replace and delete rows. Its records may be copied from an external
-topic, and may be change data, which comes from a database's log. The identity of a table of events is the list of columns by
-which a repeated event is recognised.
-"""
+"""Derives the Kafka topic, the record key and the Avro schema of a table that is declared in SQL."""
 
 import json
 from typing import Any

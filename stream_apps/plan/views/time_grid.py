@@ -5,8 +5,8 @@
 The step comes from the arguments. DuckDB evaluates the expression for one time, which gives the origin, whatever offsets and
 casts the expression has.
 
-The step is the regular distance between the times of a column. The resulting `TimeGrid` has that step, the origin (one time on
-the grid) and the time zone. It becomes a hint for the readers of the view.
+The "step" here is the regular distance between the times of a column. The resulting `TimeGrid` has that step, the origin (one
+time on the grid) and the time zone. It becomes a hint for the readers of the view.
 """
 
 from collections.abc import Iterator

@@ -6,9 +6,10 @@ change the windows near it, and views can forget the older ones.
 
 They are no macros of DuckDB, because a macro cannot name a column after its argument.
 
-A reading is a row of the input, with a key and a time. ``hold`` gives each window the readings that were in force during it, with
-their seconds. ``increase`` divides the rise of a counter among the windows. ``resample`` gives the value at the start of each
-window. Calls are read from SQL tokens, so that readers' statements can be expanded too. Internal columns begin with ``_ts_``.
+A "reading" here is a row of the input, with a key and a time. ``hold`` gives each window the readings that were in force during
+it, with their seconds. ``increase`` divides the rise of a counter among the windows. ``resample`` gives the value at the start of
+each window. Calls are read from SQL tokens, so that readers' statements can be expanded too. Internal columns begin with
+``_ts_``.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,7 @@
 """Finds the top N that a view ends with, and numbers its rows for the table.
 
 If a count were a clustering column, each of its changes would leave a tombstone in the one partition, and Cassandra refuses to
-read across 100,000 of them. So such a table is clustered by the place of each row, which is its row number in the top N, and
+read across 100,000 of them. So such a table is clustered by the "place" of each row, which is its row number in the top N, and
 keeps the same N primary keys for ever.
 """
 

@@ -4,8 +4,8 @@
 the query: those that number the places of a top N, turn rows into alerts, or send totals of Python functions' results through an
 exchange.
 
-A view reads another view in one of two ways: it scans the view, which means that it takes its changes, or it includes a copy of
-its query. A lossy type is one whose values cannot pass from one node to the next, such as ``VARIANT``.
+A view either scans a view that it reads, or includes a copy of its query. A "lossy" type is one whose values cannot pass from one
+node to the next, such as ``VARIANT``.
 """
 
 from collections.abc import Mapping, Sequence

@@ -3,9 +3,8 @@
 Most views only ever get the plan of the usual `Approach`. Another one is planned if that needs events which a retention lets
 expire, if ``fluvial apply`` looks for the plan that loses the least history, or if a view was deployed with it.
 
-An `Approach` has three choices: whether joins are reordered, whether the plan is compact (summarizes events early, instead of
-storing each), and its variant (a slower plan that keeps more results of expired events). The usual approach reorders, and is
-neither compact nor a variant.
+An `Approach` has three choices: whether joins are reordered, whether the plan is compact, and its "variant" (a slower plan that
+keeps more results of expired events). The usual approach reorders, and is neither compact nor a variant.
 """
 
 from collections.abc import Iterator, Sequence

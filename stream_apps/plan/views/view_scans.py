@@ -2,8 +2,8 @@
 
 readings → total by hour → total by day       becomes      ViewScan(hours) → total by day
 
-To scan a view means to take its changes through a `ViewScan` node, so that the work is done once for all readers. This module
-decides which views are scanned and creates that node. It also renames the result columns of a plan, whose names are generated.
+With a `ViewScan` node, the work is done once for all readers. This module decides which views are scanned and creates that node.
+It also renames the result columns of a plan, whose names are generated.
 """
 
 from collections.abc import Mapping

@@ -4,9 +4,9 @@ lag(x) OVER (PARTITION BY k ORDER BY t)           scope k, position t, one row b
 sum(x) OVER (PARTITION BY k ORDER BY t)           scope k, position t, all rows before
 rank() OVER (PARTITION BY k ORDER BY x) <= 3      scope k, position x, the first three rows
 
-Each becomes a `Recompute` node, which runs SQL over a part of its stored input after a change. Its `Access` says which part: the
-scope has the columns of ``PARTITION BY``, the position is the first column of ``ORDER BY``, and the reach is how far before and
-after its own row a function reads. For a top N, ``head`` is the number of first rows that are read.
+Each becomes a `Recompute` node, which runs SQL over a part of its stored input after a change. Its `Access`, shown on the right,
+says which part: the scope has the columns of ``PARTITION BY``, and the position is the first column of ``ORDER BY``. For a top N,
+``head`` is the number of first rows that are read.
 """
 
 from collections.abc import Mapping, Sequence

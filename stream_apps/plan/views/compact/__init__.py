@@ -1,6 +1,6 @@
 """The *compact plan* of a view keeps no row for each event, where the usual plan would. It allows a retention.
 
-It replaces the events by summaries right after their scan. A summary is one row with the totals of all events that later nodes
+It replaces the events by summaries right after their scan. A "summary" is one row with the totals of all events that later nodes
 treat alike. The node that computes the summaries has a frozen state, and so keeps the share of expired events. Summaries take
 further nodes, and save nothing if each has few events, so a view only runs this plan if a retention needs it. The nodes of
 neither plan depend on the retention. The modules are:

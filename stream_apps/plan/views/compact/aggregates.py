@@ -4,10 +4,10 @@ avg(celsius)                    becomes     the sum of the early sums, over that
 count(DISTINCT visitor)         stays, and the visitor is a group of the early totals
 sum(items * price)              see `arithmetic`
 
-These early totals have one row, called a summary, for all events that later nodes treat alike. `EventValues` collects the groups
-of the summaries, and `EarlyTotals` their aggregates. An `EventPath` has the nodes between the events and the aggregate, which are
-planned again over the summaries. An expression is mixed if it reads both the events and the joined rows. A pick is an aggregate
-such as ``arg_max``, and a wide number has more than 18 digits. `NotCompactError` means that the rewrite is impossible.
+The planning of ``GROUP BY`` calls this for a compact plan. The "early totals" have one row, a "summary", for all events that
+later nodes treat alike. `EventValues` collects their groups, and `EarlyTotals` their aggregates. An `EventPath` has the nodes
+between the events and the aggregate, which are planned again over the summaries. An expression is "mixed" if it reads both the
+events and the joined rows. A "pick" is an aggregate such as ``arg_max``, and a "wide" number has more than 18 digits.
 """
 
 from collections.abc import Sequence
@@ -159,7 +159,7 @@ def _choose_own_filter(totals: EarlyTotals, call: Tree) -> str:
 
 
 class _AggregateRewriter:
-    """Rewrites one call. Its ``FILTER`` is divided into a condition for the events, and one for the joined summaries."""
+    """Rewrites one aggregate call. Its ``FILTER`` is divided into a condition for the events, and one for the summaries."""
 
     def __init__(self, totals: EarlyTotals, call: Tree, own_filter: str) -> None:
         values = self._values = totals.values

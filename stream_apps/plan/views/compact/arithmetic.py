@@ -3,8 +3,8 @@
 sum(items * price - fee)        becomes     sum(items) * price - count(*) * fee
 max(cargo / capacity)           becomes     greatest(min(cargo) / capacity, max(cargo) / capacity)
 
-A summary is one row with the totals of events that all join the same row. Above, ``items`` and ``cargo`` are values of the
-events, and the other columns belong to the joined row. An expression that reads both is mixed.
+A "summary" is one row with the totals of events that all join the same row. Above, ``items`` and ``cargo`` are values of the
+events, and the other columns belong to the joined row. An expression that reads both is "mixed".
 
 These rewrites only hold among events whose values are all null or all known. For doubles they must also have the same sign, which
 decides between the infinities and NaN after a division by zero. So these properties become groups of the summaries.

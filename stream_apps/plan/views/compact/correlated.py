@@ -4,10 +4,9 @@ LATERAL (SELECT * FROM readings r WHERE r.device = d.device ORDER BY t DESC LIMI
 (SELECT avg(power) FROM readings r WHERE r.device = d.device)                             a total for each device
 EXISTS (SELECT 1 FROM readings r WHERE r.device = d.device AND r.t > d.installed)         the latest row of each device
 
-This is part of the compact plan, which lets events expire. A subquery with an aggregate reads totals, and one with a limit reads
-only the first events of each key. `Correlated` has the subquery, its input node and its conditions. An `EventPath` has the nodes
-between the events and the subquery, and `EventValues` collects the values by which these nodes tell events apart.
-`NotCompactError` means that a path cannot be rewritten.
+This is part of the compact plan. A subquery with an aggregate reads totals, and one with a limit reads only the first events of
+each key. `Correlated` has the subquery, its input node and its conditions. An `EventPath` has the nodes between the events and
+the subquery, and `EventValues` collects the values by which these nodes tell events apart.
 """
 
 from contextlib import suppress

@@ -2,9 +2,9 @@
 
 sales → join with shops → flag of the last hour      becomes     sales → flag of the last hour → join with shops
 
-A flag is a boolean column with the result of a comparison with the clock, which a `ClockFilter` node keeps up to date. If the
-compared bound moves continuously, the flag needs the time of each event, which a total no longer has. A path is the list of nodes
-between the events and the flag.
+A "flag" is a boolean column with the result of a comparison with the clock, which a `ClockFilter` node keeps up to date. If the
+compared bound moves continuously, the flag needs the time of each event, which a total no longer has. A "path" is the list of
+nodes between the events and the flag.
 """
 
 from dataclasses import replace

@@ -1,7 +1,7 @@
 """Builds the early totals of a compact plan: the node that aggregates events before a join or a comparison with the clock.
 
-Each of its rows, called a summary, stands for all events that later nodes treat alike. `EventValues` collects the values by which
-the events are grouped, and `EarlyTotals` collects the aggregates that later nodes need. Each partition passes on its own
+Each of its rows, called a "summary", stands for all events that later nodes treat alike. `EventValues` collects the values by
+which the events are grouped, and `EarlyTotals` collects the aggregates that later nodes need. Each partition passes on its own
 summaries, without merging them with those of others. `NotCompactError` means that summaries are impossible or useless.
 """
 

@@ -2,9 +2,9 @@
 
 readings → join with devices → filter → join with buildings → total
 
-Such a chain of nodes is a path, and each of its nodes is a step. A summary is one row with the totals of all events that the
-steps treat alike. Following a path tells an `EventValues` which values of the events the steps read, and these become the groups
-of the summaries. `NotCompactError` means that a step needs single events.
+Such a chain of nodes is a "path", and each of its nodes is a "step". A "summary" is one row with the totals of all events that
+the steps treat alike. Following a path tells an `EventValues` which values of the events the steps read, and these become the
+groups of the summaries. `NotCompactError` means that a step needs single events.
 """
 
 from collections.abc import Callable, Iterator, Mapping

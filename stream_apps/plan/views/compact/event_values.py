@@ -2,9 +2,9 @@
 
 readings JOIN devices USING (device) WHERE state = expected GROUP BY building, t::DATE       device, state and t::DATE
 
-This is part of the compact plan. The values become the groups of a total before the join, each row of which is called a summary.
-An expression is expanded once the columns that later nodes compute from the events are replaced by their definitions. It is mixed
-if it reads both the events and joined rows. Expressions are DuckDB's syntax trees.
+This is part of the compact plan. The values become the groups of a total before the join, each row of which is called a
+"summary". An expression is "expanded" once the columns that later nodes compute from the events are replaced by their
+definitions. It is "mixed" if it reads both the events and joined rows.
 """
 
 import re
@@ -63,6 +63,9 @@ def _trace(rows: Node, text: str) -> Iterator[str]:
 
 class EventValues:
     """Rewrites the expressions after some ``events``, so that they read one summary for each combination of ``groups``.
+
+    Each ``rewrite_…`` method also adds the groups that its result reads. So callers sometimes discard the result, and only call
+    it to keep events with different values in different summaries.
 
     Attributes:
         groups: by expression over the events, the column of the summaries that has its value.

@@ -5,7 +5,7 @@ devices LEFT JOIN readings r USING (device) WHERE r.device IS NULL              
 
 A top N before the join selects these events, so the join does not store all of them. An `EventPath` has the nodes between the
 events and the join. `EventValues` collects the values by which these nodes tell events apart, which become the groups of the top
-N. `NotCompactError` means that a path cannot be rewritten.
+N.
 """
 
 from collections.abc import Sequence

@@ -5,7 +5,6 @@ readings â†’ ORDER BY power LIMIT 10                      becomes     readings â
 
 This is a rule of the compact plan. An `EventPath` has the nodes between the events and the top N. `EventValues` collects the
 values by which these nodes tell events apart, and the added top N keeps the first events for each combination of them.
-`NotCompactError` means that a path cannot be rewritten.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,6 @@
 """Tells whether a compact plan could improve on a view's regular plan, so that most views need not be planned twice.
 
-A compact plan summarizes events early, where the regular plan stores a row for each event. `stores_avoidable_events` is the cheap
-test before planning it. `have_same_stores` tells afterwards whether it made a difference.
+`stores_avoidable_events` is the cheap test before planning it. `have_same_stores` tells afterwards whether it made a difference.
 """
 
 from fluvial.stream_apps.plan.views.compact.event_paths import has_events

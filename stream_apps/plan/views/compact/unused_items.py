@@ -2,11 +2,8 @@
 
     SELECT p.t FROM devices d, LATERAL (SELECT * FROM readings … LIMIT 1) p       reads only t and the key
 
-Otherwise a new column of the table would change the first stateful node of the view, which could then not continue its frozen
-state.
-
-An item is an expression in the subquery's select list. Pruning, which removes unused columns from nodes, does not look inside the
-SQL of a subquery.
+Pruning does not look inside the SQL of a subquery. Without this rule, a new column of the table would change the first stateful
+node of the view, which could then not continue its frozen state. An "item" is an expression in the subquery's select list.
 """
 
 from collections.abc import Set

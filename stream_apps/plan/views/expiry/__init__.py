@@ -18,7 +18,6 @@ frozen_matches        the cutoffs of the nodes that 'freeze' applies to
 sessions              lets the sessions over a changing table expire
 choices               refuses a view that needs expired events, and offers the values of on_expiry that work
 
-A bound is a lower limit for a time column, such as the earliest time that can still change. A cutoff is a time before which the
-rows of a store may be dropped. All bounds are epoch microseconds, like the positions that order stored rows. Horizons and clocks
-are epoch milliseconds.
+A "bound" is a lower limit for a time column, such as the earliest time that can still change. All bounds are epoch microseconds,
+like the positions that order stored rows. Horizons and clocks are epoch milliseconds.
 """

@@ -3,7 +3,7 @@
 With ``t >= 10:20``, ``date_trunc('hour', t)`` is at least 10:00, and no earlier ``t`` reaches 11:00. DuckDB evaluates the
 expression itself, so months and time zones need no rules. Local times step back in autumn, so a day around the bound is sampled.
 
-A bound is a time in epoch microseconds, and `Bounds` has one for some columns of a node. Two functions move a bound through an
+A "bound" is a time in epoch microseconds, and `Bounds` has one for some columns of a node. Two functions move a bound through an
 expression, and are passed as ``move``. `find_least_value` gives the 10:00 above: the earliest result that future rows can have.
 `find_next_value` gives the 11:00: the first result to which no expired row has contributed. The analysis of expiry uses both to
 carry a table's horizon from node to node.
@@ -83,6 +83,7 @@ def _find_bucket_start(expression: str, column: str, sql_type: str, bound: int) 
 
 
 def _sample(expression: str, column: str, sql_type: str, time: str, count: int) -> str:
+    """Return a subquery with the ``value`` of an expression at ``count`` times, which ``time`` computes from ``sample``."""
     times = f"FROM range({count}) AS samples(sample) SELECT make_timestamp({time})::{sql_type} AS {column}"
     return f"(FROM ({times}) SELECT try(epoch_us({expression})) AS value)"
 

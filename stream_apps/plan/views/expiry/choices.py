@@ -1,8 +1,8 @@
 """Decides whether a view can run while its events expire, and which values of ``on_expiry`` a refusal offers.
 
-A plan suits a retention if none of its nodes needs expired events. The first node that does is called the need. If no plan suits,
-the view is refused, and the error offers ways out. With ``on_expiry = 'freeze'``, an expired event keeps the matches that it had
-in a join. With ``'keep'``, the view stores its events for ever.
+A plan "suits" a retention if none of its nodes needs expired events. The first node that does is called the "need". If no plan
+suits, the view is refused, and the error offers ways out. With ``on_expiry = 'freeze'``, an expired event keeps the matches that
+it had in a join. With ``'keep'``, the view stores its events for ever.
 """
 
 from collections.abc import Callable, Iterator, Sequence

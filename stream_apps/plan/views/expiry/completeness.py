@@ -1,9 +1,9 @@
 """Which rows of a view follow from the events that its tables still have, and from its frozen states.
 
-A row is complete if computing the view again would give it its right values, although events have expired. A bound is a time in
-epoch microseconds for one column, and a row meets it if its value is no earlier. `Completeness` carries the horizons of the
+A row is "complete" if computing the view again would give it its right values, although events have expired. A "bound" is a time
+in epoch microseconds for one column, and a row "meets" it if its value is no earlier. `Completeness` carries the horizons of the
 tables through the plan as such bounds. Rebuilds use the result to decide which old rows must be kept instead of computed. A
-`TimeLink` ties the time of a node's output to the times of its inputs, and a frontier has the bounds of a node's future changes.
+`TimeLink` ties the time of a node's output to the times of its inputs.
 """
 
 from collections.abc import Mapping, Sequence
@@ -146,6 +146,7 @@ def _is_bucket(node: Recompute, column: str) -> bool:
 
 
 def _follow_statement(node: Recompute, inputs: Sequence[Bounds | None], types: Mapping[str, str]) -> Bounds:
+    """Return the bounds of the complete rows of a stateful node. ``inputs`` has None for a wholly complete input."""
     incomplete = {number: bounds for number, bounds in enumerate(inputs) if bounds is not None}
     if node.kind in ("join", "subquery") and len(incomplete) == 1:
         [(number, bounds)] = incomplete.items()
@@ -159,6 +160,7 @@ def _follow_statement(node: Recompute, inputs: Sequence[Bounds | None], types: M
 
 
 def _follow_link(node: Recompute, link: TimeLink, incomplete: Mapping[int, Bounds]) -> Bounds:
+    """Return the output times from which a node reads only complete rows. ``incomplete`` has bounds by input number."""
     times = []
     for number, bounds in incomplete.items():
         before = link.sides[number].before

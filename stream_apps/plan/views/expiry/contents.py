@@ -5,11 +5,10 @@
     SELECT meter, avg(power) … WHERE ok        totals of the events with field('ok'), by field('meter'):
                                                count(1), count(field('power')), sum(field('power'))
 
-A meaning is the text of an expression in which columns are replaced by the table's fields. Checkpoints store these texts.
+A "meaning" is the text of an expression in which columns are replaced by the table's fields. Checkpoints store these texts.
 
-A partial result is a stored aggregate, such as the sum or the count of a mean. An own filter is an always-true condition that
-keeps the partial results of one aggregate apart from equal ones of others. ``old_names`` maps the present name of a renamed
-column of the table to its previous name.
+An "own filter" is an always-true condition that keeps the partial results of one aggregate apart from equal ones of others.
+``old_names`` maps the present name of a renamed column of the table to its previous name.
 """
 
 import json

@@ -2,10 +2,8 @@
 
 Totals may also read a union of them, such as both sides of each transfer.
 
-Each has a *frozen state*: the one that it would have after only the expired events. With the table, that gives its present state.
-
-Erasures and rebuilds use the frozen state to compute a view again without its expired events. This module finds these nodes in a
-plan, names their states by digests, and says what a resize or an erasure can do with such a state.
+Erasures and rebuilds use the frozen state of such a node to compute a view again without its expired events. This module finds
+these nodes in a plan, names their states by digests, and says what a resize or an erasure can do with such a state.
 """
 
 from collections.abc import Collection, Mapping

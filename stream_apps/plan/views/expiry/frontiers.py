@@ -4,10 +4,9 @@
     total by (device, hour)     hour ≥ 10:00, so the totals of earlier hours go
     join with devices           none: a changed device moves all its hours, so the join keeps them
 
-A bound is a time in epoch microseconds that a column does not fall below. A `Cutoff` says which rows of one store may be dropped.
-A `TimeLink` ties the time of a node's output to the times of its inputs. Frontiers follow from the plan and the horizons alone,
-and not from the declared retention: a worker that repeats the log after a crash must drop the same rows, even if the declaration
-has changed.
+A "bound" is a time in epoch microseconds that a column does not fall below. A `TimeLink` ties the time of a node's output to the
+times of its inputs. Frontiers follow from the plan and the horizons alone, and not from the declared retention: a worker that
+repeats the log after a crash must drop the same rows, even if the declaration has changed.
 """
 
 from collections.abc import Mapping, Sequence
@@ -134,6 +133,7 @@ class Frontiers:
         )
 
     def _follow_clock(self, node: ClockFilter, bounds: Bounds, types: Mapping[str, str]) -> Bounds:
+        """Return the frontier of a comparison with the clock, whose rows change with their input and as time passes."""
         column = node.accesses[0].position or ""
         if column not in bounds or (clock_bound := find_clock_bound(node, types, self._clock_ms)) is None:
             return {}

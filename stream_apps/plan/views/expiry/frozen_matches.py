@@ -9,8 +9,8 @@ A join drops the rows of expired events from its stores without passing anything
 Its output then only changes within the frontier of its events, so later nodes can drop their rows too. All tasks of a view apply
 a horizon at the end of the same epoch if one sends rows to another, and that epoch follows from the log.
 
-A frontier has the earliest times that the future changes of a node can have, by column; here it is passed as `Bounds`. A `Cutoff`
-says that the stored rows before a time may be dropped. ``exact`` has the cutoffs that a node would have without freezing.
+`frontiers` and `completeness` call this. A frontier is passed as `Bounds`, and ``exact`` has the cutoffs that a node would have
+without freezing.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,9 +1,9 @@
 """How long the nodes of a view keep their rows under the declared retentions, and which views cannot let events expire.
 
 The planner uses this to refuse a view that needs expired events, and `fluvial explain` to describe each node. As nothing runs
-yet, the analysis assumes a sample time. `Frontiers` gives the cutoffs at that time, before which stored rows may be dropped.
-`Completeness` says which rows could be computed again. A node needs expired events if it stores a row for each event without a
-cutoff, or if its comparison with the clock reaches back beyond the retention.
+yet, the analysis assumes a sample time. `Frontiers` gives the cutoffs at that time, and `Completeness` says which rows could be
+computed again. A node needs expired events if it stores a row for each event without a cutoff, or if its comparison with the
+clock reaches back beyond the retention.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,7 @@
 """Finds the times that tie the output of a node to its inputs: a bucket in its scope, its position, or the clock.
 
-Such a link lets stored rows expire: if no input before some time can change, neither can the output before a related time. The
-scope is the set of columns by which a node groups its input, the position is the column that orders a scope, and a `Reach` is how
-far before or after its own time an output row reads. `frontiers` and `completeness` follow these links.
+Such a "link", which is unrelated to the links of checkpoints, lets stored rows expire: if no input before some time can change,
+neither can the output before a related time. `frontiers` and `completeness` follow these links.
 """
 
 from collections.abc import Iterator, Mapping

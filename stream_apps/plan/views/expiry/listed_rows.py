@@ -1,8 +1,7 @@
 """Finds the old rows that a running view can no longer list, because its nodes have dropped them with expired events.
 
-To list rows means to produce them again from the nodes' stores, as for a new view that reads this one. The dropped rows no longer
-change, and remain in the view's Cassandra table. `Bounds` are times in epoch microseconds, by column. The frontier of a node has
-the bounds of its future changes, and its cutoffs say which stored rows it drops.
+To "list" rows means to produce them again from the nodes' stores, as `fluvial apply` does for a new view that reads this one. The
+dropped rows no longer change, and remain in the view's Cassandra table. `Bounds` are times in epoch microseconds, by column.
 """
 
 from collections.abc import Mapping

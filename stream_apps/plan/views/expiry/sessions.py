@@ -4,8 +4,8 @@
     total by (author, start)    is also grouped by the end, and drops the sessions that have ended before the horizon
 
 Only the end of a session tells whether it can expire, because an open session can have begun at any time. Sessions over a table
-of events work differently: `rules.panes` summarizes the events in short time buckets, called panes. That needs the first and the
-last time of each pane, which a deletion in a changing table could take away.
+of events work differently: `rules.panes` summarizes the events in short time buckets, called "panes". That needs the first and
+the last time of each pane, which a deletion in a changing table could take away.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,6 @@
 """Tells whether a plan can run while the events of its tables expire.
 
-A plan suits the retention of its tables unless a node needs expired events, such as a join that can match an event of any age.
+A plan "suits" the retention of its tables unless a node needs expired events, such as a join that can match an event of any age.
 With ``on_expiry = 'keep'``, a view stores these events itself. The planner only offers plans that suit.
 """
 

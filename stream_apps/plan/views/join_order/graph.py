@@ -3,7 +3,6 @@
 (a JOIN b ON a.k = b.k) JOIN c ON c.k = b.k AND c.x > a.x        inputs a, b, c; equal columns (a.k, b.k, c.k); c.x > a.x
 
 `build_graph` takes apart the nodes that the translation made in the written order, so that `greedy` can join them in another.
-Conditions are DuckDB's syntax trees.
 """
 
 from collections.abc import Sequence, Set

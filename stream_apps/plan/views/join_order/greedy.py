@@ -5,8 +5,8 @@ sales JOIN shops JOIN cities WHERE country = 'NO'        becomes     sales JOIN 
 Joins on a unique key come first, whatever the estimates say. Their results are no larger than one of their inputs, while any
 other join can multiply rows without a bound. Between equal choices, the written order decides.
 
-The graph has the inputs and conditions of the inner joins, without their order. A semi join stands for ``IN`` or ``EXISTS``, and
-is applied as soon as it is cheaper than the next join. Sizes are relative guesses from keys and conditions.
+A semi join stands for ``IN`` or ``EXISTS``, and is applied as soon as it is cheaper than the next join. Sizes are relative
+guesses from keys and conditions.
 """
 
 from collections.abc import Sequence

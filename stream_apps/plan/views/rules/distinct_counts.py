@@ -5,9 +5,9 @@ SELECT day, count(*), count(DISTINCT bidder) … GROUP BY day
 rows ─┬─ total by day ─────────── Exchange by day ───────────────────────────────────────────┬─ merge by day
       └─ total by (day, bidder) ─ Exchange by day ─ total by (day, bidder) ─ total by day ───┘
 
-A total is an aggregate that is updated from changes alone. The lower branch counts how often each value occurs, and then counts
-the values that do. In the plan variant "separate", aggregates such as a median get a further branch. Adding one then leaves the
-totals unchanged, so that they can continue their frozen states.
+The lower branch counts how often each value occurs, and then counts the values that do. In the plan variant "separate",
+aggregates such as a median get a further branch. Adding one then leaves the totals unchanged, so that they can continue their
+frozen states.
 """
 
 from collections.abc import Callable, Mapping

@@ -3,7 +3,7 @@
 rows → Exchange → count(DISTINCT bidder) by ROLLUP (site)       becomes     rows ─┬─ aggregate by site ─ Exchange ─┬─ Union
                                                                                   └─ aggregate of all ─────────────┘
 
-The rule in `distinct_counts` then turns each of these aggregates into totals, which are updated from changes alone.
+The rule in `distinct_counts` then turns each of these aggregates into totals.
 """
 
 from fluvial.stream_apps.plan.views.builder import Builder, exchange

@@ -8,8 +8,8 @@ The first exchange and its total are only needed if a bidder has rows in several
 keep their own total by day. The first totals keep their stored columns, so a rebuild continues their frozen states.
 
 The rule in `distinct_counts` has planned a merge over a union. The union's first branch has the other aggregates, and each
-further branch counts one column's distinct values. This rule rewrites the branches to the form above. A total, or `Accumulate`
-node, is an aggregate that is updated from changes alone. A flag here says whether a value meets the ``FILTER`` of a count.
+further branch counts one column's distinct values. This rule rewrites the branches to the form above. The totals are `Accumulate`
+nodes. A "flag" here says whether a value meets the ``FILTER`` of a count.
 """
 
 from dataclasses import replace

@@ -10,8 +10,8 @@ is first planned as a subquery that adds the mean to each row, so that each chan
 The same applies to a join with a single row, as in ``FROM items, (SELECT avg(price) AS mean FROM items) WHERE price > mean``.
 An equality needs no order of the rows, so it becomes a semi join with the bound.
 
-A global value is one that is the same for all rows, and a bound is an expression of it. A `DynamicFilter` node stores its rows in
-the order of the compared value, in one partition.
+A "global" value is one that is the same for all rows, and a "bound" is an expression of it. A `DynamicFilter` node stores its
+rows in the order of the compared value, in one partition.
 """
 
 import re

@@ -4,9 +4,8 @@ SELECT building, hour, avg(celsius) FROM readings JOIN devices USING (device) GR
 
 readings → Exchange → join → Total       becomes     readings → Total by (device, hour) → Exchange → join → Total
 
-A `Total` is an aggregate node that keeps partial results, such as sums and counts. The first total groups the events by the join
-key and by their part of the groups, and the second one merges its partial results. The rule applies to a `DeltaJoin`, which is an
-inner join on equal keys.
+The first total groups the events by the join key and by their part of the groups, and the second one merges its partial results.
+The rule applies to a `DeltaJoin`, which is an inner join on equal keys.
 """
 
 from collections.abc import Mapping, Sequence

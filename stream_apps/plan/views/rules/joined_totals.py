@@ -3,9 +3,8 @@
 SELECT country, day, count(DISTINCT user) FROM likes JOIN users USING (user) GROUP BY ALL       a total by (user, day) first
 SELECT post, count(like_id) FROM posts LEFT JOIN likes USING (post) GROUP BY ALL                a total by post first
 
-These cases are outer joins, and joins that several totals read, as for a distinct count. A total is an aggregate node that keeps
-partial results, such as sums and counts. One early total computes the partial results for all readers, and each reader merges
-them after the join. So the join neither receives nor stores single events.
+These cases are outer joins, and joins that several totals read, as for a distinct count. One early total computes the partial
+results for all readers, and each reader merges them after the join. So the join neither receives nor stores single events.
 """
 
 from collections import defaultdict

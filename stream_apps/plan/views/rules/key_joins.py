@@ -4,7 +4,7 @@ a LEFT JOIN b USING (k)       Join          becomes     OuterJoin
 a JOIN b USING (k)            DeltaJoin     stores no positions, which only repeat the ids
 
 A plain `Join` also stores its output. A `DeltaJoin`, and its subclass `OuterJoin`, instead join each change with the stored rows
-of the other side. A position is the column that orders the stored rows of one key.
+of the other side.
 """
 
 from collections.abc import Mapping

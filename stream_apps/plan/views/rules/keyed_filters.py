@@ -4,8 +4,7 @@
 
 is first planned as a join, in which each new mean meets all readings of its meter. A `KeyedFilter` sorts them by power.
 
-A total is an aggregate that is updated from changes, and a bound is the expression of it that the rows are compared with. A
-position is the number by which a node sorts the stored rows of one key.
+A "bound" is the expression of the total that the rows are compared with.
 """
 
 from dataclasses import replace

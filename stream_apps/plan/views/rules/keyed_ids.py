@@ -1,7 +1,7 @@
 """Gives a row another id when an update moves it to another task, unless a later node gives it a new id anyway.
 
 An exchange normally keeps the ids of its input. If an update changes the exchange's key, one task gets the removal of an id and
-another task its addition, and their versions cannot be compared. Such an exchange is called unsafe. It remains where an unused
+another task its addition, and their versions cannot be compared. Such an exchange is called "unsafe". It remains where an unused
 window function was dropped, because later nodes may rely on its partitioning.
 """
 

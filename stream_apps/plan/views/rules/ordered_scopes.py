@@ -4,8 +4,7 @@
 
 Such ids mostly grow, and changes concern the newest. Lookups then skip the older files, and nothing needs to merge these.
 
-A store sorts its rows by a 64-bit number for their scope, which has the columns by which they are looked up. That number is
-normally a hash. With a leading column, it begins with the value of that column.
+A scope is a 64-bit number, and normally a hash. With a "leading column", it begins with the value of that column.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Aggregates rows per *pane* before they are assigned to windows: a time bucket whose rows all have the same windows.
+"""Aggregates rows per "pane" before they are assigned to windows: a time bucket whose rows all have the same windows.
 
 hop → Total                       becomes     Accumulate per step → hop → merge
 Exchange → session → Total        becomes     Accumulate per gap → its first and last time → Exchange → session → merge

@@ -3,8 +3,8 @@
 Exchange → arg_max(x, t) by site        becomes     Total by site → Exchange → merge
 sum(x) by ROLLUP (site, meter)          becomes     the union of one aggregate for each set
 
-A `Total` keeps partial results for each group, such as a sum and a count, and updates them from changes alone. An aggregate is
-mergeable if it has such partial results. Each partition then totals its own rows, and a merge combines the partitions.
+An aggregate is "mergeable" if it can be computed from partial results. Each partition then totals its own rows, and a merge
+combines the partitions.
 """
 
 from collections.abc import Callable, Sequence

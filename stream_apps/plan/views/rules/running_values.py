@@ -3,7 +3,7 @@
 sum(x) OVER (PARTITION BY k ORDER BY t)       becomes     the stored sum of the row before + the sum since that row
 
 The rule replaces a `Recompute` node, which would read all earlier rows, by a `RunningWindow`, whose SQL reads its own preceding
-output rows as ``__input1``. A carried column is a hidden column of that output with a running count, sum or extreme.
+output rows as ``__input1``. A "carried" column is a hidden column of that output with a running count, sum or extreme.
 """
 
 from dataclasses import replace

@@ -3,9 +3,8 @@
 DISTINCT ON (k) … ORDER BY k, t DESC      is ordered by t, and reads only the first rows
 lag(x) OVER … → filter                    stores only the output that passes the filter
 
-`order_top_rows` and `filter_in_window` are these two rules. A node's scope has the columns of ``PARTITION BY``, and its position
-is the column by which it sorts the stored rows of a scope. The third rule, `put_off_merges`, tunes the node's stores, which are
-log-structured merge trees of sorted runs.
+`order_top_rows` and `filter_in_window` are these two rules. A third, `put_off_merges`, tunes how the node's stores merge their
+runs. The scope of these nodes has the columns of ``PARTITION BY``.
 """
 
 from dataclasses import replace
