@@ -1,7 +1,8 @@
 """A dict for states that are stored as JSON. A checkpoint only encodes and writes the chunks in which items have changed.
 
-A chunk here is a group of up to `CHUNK_ITEMS` items, whose JSON text is cached. `join_blocks` makes each text a block of an
-array. Blocks are the unit in which a checkpoint compares an array with the previous one, and stores it.
+Workers keep the state of alerts in it. A "chunk" here is a group of up to `CHUNK_ITEMS` items, whose JSON text is cached.
+`join_blocks` makes each text a block of an array. Blocks are the unit in which a checkpoint compares an array with the previous
+one, and stores it.
 """
 
 import json

@@ -1,8 +1,7 @@
 """Follow one component of the checkpoints of a topic, outside a worker. Each record of the checkpoint topic is read once.
 
-A component is the state of one table or view in a checkpoint. In the checkpoint topic, a checkpoint consists of chunks (records
-with the bytes of its arrays) and a manifest (a later record that lists them). A source partition is a partition of the topic that
-the worker processes, and a ``place`` names such a partition and a generation. Readers of stored tables use this module.
+`fluvial plan` and the readers of stored tables use this to get a table's state. A "place" is a `StateId`: a partition of the
+table's topic in one generation.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence

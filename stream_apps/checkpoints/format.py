@@ -1,7 +1,7 @@
 """The binary format of checkpoints: encodes and decodes manifests, and the blocks of arrays.
 
-A snapshot (the state of a partition) has a component for each table and view, with plain JSON values and named arrays. Each array
-is cut into blocks of rows. A compressed block is stored in one or more numbered Kafka records, called chunks.
+Each array of a snapshot is cut into "blocks" of rows, so that unchanged ones need not be written again. A compressed block is
+stored in one or more numbered chunks.
 
 Blocks are compressed with zstd (level 1). Arrays of small integers are first shuffled (regrouped by column and byte), which
 halves their size in the same time. A manifest locates the blocks of a snapshot. It has a digest of itself and of every stored

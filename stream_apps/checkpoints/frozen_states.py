@@ -1,8 +1,7 @@
 """Finds the frozen states of views in a worker's snapshot, and adds them to the stored form of their table.
 
-A frozen state is the state of a node after only the expired events. Nothing can compute it again, so the table list (the JSON
-file that describes a stored table, and outlives checkpoints) has it too. A component is the part of a snapshot for one table or
-view: a dict of plain values and named arrays. Frozen states are identified by the digest of their node.
+Nothing can compute a frozen state again, so the table list, which outlives checkpoints, has it too. Frozen states are identified
+by the digest of their node. `fluvial apply` also uses this module to find the states with which rebuilt views can begin.
 """
 
 from collections.abc import Mapping

@@ -1,8 +1,7 @@
 """The stored form of a `SegmentGroup`: a JSON document that lists hundreds of files, and is written only once.
 
 Grouping keeps a checkpoint of a large state cheap, because an unchanged group is not visited file by file. Each group has one
-link: a record in the checkpoint topic that keeps its files from being removed. A list is the JSON file that describes a stored
-partition of a table.
+link.
 
     {"files": [NAME, ...], "segments": [[checksum, size, stored size, offset], ...], "details": BASE64}
 

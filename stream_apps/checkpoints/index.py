@@ -1,8 +1,8 @@
 """An index in memory of the keys in the checkpoint topic, which is updated by reading only the new records.
 
-Workers use it to confirm their checkpoints, and to find unused files. The topic has chunks (the bytes of a checkpoint's arrays),
-manifests (which list the chunks of a checkpoint), and entries (which say that a file is stored in Kafka). The index drops the
-values of chunks. An exact read passes through a whole partition again.
+Workers use it to confirm their checkpoints, and to find unused files. The topic has chunks, manifests, links, and "entries",
+which say that a file is stored in Kafka. The index drops the values of chunks. An exact read passes through a whole partition
+again.
 
 Kafka removes the tombstones of this topic after a minute, so a reader can miss a deletion. It never misses a key or its newest
 value. Where a missed deletion would do harm, use `RecordKeyIndex.read_exactly`.

@@ -1,7 +1,7 @@
 """Uploads, reads and deletes the files of checkpoints in Kafka, where they are stored if ``storage.url`` is not set.
 
 A file is called ``<writer>-<number>-<bytes>``. It is cut into compressed pieces, which are records in a topic of their own. An
-entry is a record with the file's name. Its presence in the checkpoint topic says that pieces may exist, so that they can be
+"entry" is a record with the file's name. Its presence in the checkpoint topic says that pieces may exist, so that they can be
 removed without reading them.
 """
 

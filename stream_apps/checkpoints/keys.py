@@ -1,9 +1,8 @@
 """The names of checkpoints in Kafka: their topic, and the keys of their records.
 
-A state's keys begin with ``TOPIC|PARTITION|GENERATION|``, and a ``place`` is such a `StateId`. A writer is the random name under
-which a worker stores checkpoints after it has recovered the partition. It writes a claim (to fence earlier writers), chunks (the
-bytes of arrays), and manifests (which list the chunks of one checkpoint) in two alternating slots. An entry records a file that
-is stored in Kafka, in pieces. A seed is the first checkpoint of an added or rebuilt view.
+A state's keys begin with ``TOPIC|PARTITION|GENERATION|``, and a ``place`` is such a `StateId`. A writer writes a "claim" (to
+fence earlier writers), chunks, and manifests in two alternating "slots". An "entry" records a file that is stored in Kafka, in
+pieces.
 """
 
 from collections.abc import Iterable

@@ -3,9 +3,8 @@
 A link belongs to a writer, is written once, and names one file or many. So a new owner takes over thousands of files with a few
 records. A manifest lists its links, and is only complete while all of them exist.
 
-A writer is the name under which a worker stores a partition's checkpoints after a recovery. A manifest is the record that
-completes a checkpoint. Links are numbered, and have the file names as their value. Checkpoints of an earlier release have one
-link for each file instead, with the name in its key.
+Links are numbered, and have the file names as their value. Checkpoints of an earlier release have one link for each file instead,
+with the name in its key.
 """
 
 import zlib

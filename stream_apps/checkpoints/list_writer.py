@@ -1,7 +1,7 @@
 """Writes the table lists of a partition after its checkpoints, at a limited rate: object stores charge for each request.
 
-A table list is a JSON file beside a table's files, with all that a checkpoint has about the table. The list with the highest
-version counts. A checkpoint is confirmed once its worker has seen that no other worker has taken over the partition.
+The checkpoint store calls this. The list with the highest version counts. A checkpoint is "confirmed" once its worker has seen
+that no other worker has taken over the partition.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Opens the checkpoints and files of a deployment from its settings. All functions contact Kafka, and raise `FluvialError`.
 
-Commands also use it to keep files from being removed while they read, and to remove unused files at once. A table's list is the
-JSON file that describes a stored partition. A lease here is a record that makes workers postpone the removal of files.
+Commands also use it to keep files from being removed while they read, and to remove unused files at once. A "lease" here is a
+record that makes workers postpone the removal of files.
 """
 
 import asyncio

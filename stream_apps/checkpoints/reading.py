@@ -1,12 +1,8 @@
 """Reads checkpoints: one pass through the topic to find them, then only the blocks that the newest ones need.
 
-Memory is limited to the returned arrays and some megabytes of fetched records. Ledgers can be followed, reading only new
-records.
-
-A place (`StateId`) is a partition of a source topic in one generation. Its checkpoint consists of chunks (records with the
-compressed blocks of arrays), links (records that keep its files from being removed), and a manifest that lists both. A writer is
-the name under which a worker has stored these. A snapshot is the decoded state, with a component for each table and view. A
-ledger counts what has happened to the records.
+The checkpoint store loads states through this module, and commands and monitoring read manifests with it. Memory is limited to
+the returned arrays and some megabytes of fetched records. Ledgers can be followed, reading only new records. A "place" is a
+`StateId`: a partition of a source topic in one generation.
 """
 
 import json
@@ -254,6 +250,7 @@ class _Assembly:
         return not self._blocks
 
     def take(self, number: int, value: bytes) -> None:
+        """Add a chunk. Once a block has all its chunks, verify it, and decompress it into each array that has it."""
         if self.error is not None or number not in self._blocks:
             return
         block, (out, *equal_blocks), shuffled = self._blocks[number]

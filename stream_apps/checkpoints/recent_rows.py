@@ -1,6 +1,7 @@
 """Converts the newest rows of a table to Parquet, so that other tools can read the whole table from the storage.
 
 These rows are too few for a file of their own, so a checkpoint holds them as small segments: arrays with Arrow streams.
+`table_lists` writes the Parquet file beside each list.
 """
 
 from collections.abc import Iterable

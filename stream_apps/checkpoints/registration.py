@@ -1,7 +1,7 @@
 """Makes sure that all processes of a deployment use one storage. Equal URLs don't prove it: a directory may be local to each.
 
 The first processes put a file with a random token into their storage, and publish it in the checkpoint topic. The storage of the
-first token there gets the marker, a file that says that all have agreed on this folder. The token and the marker move with the
+first token there gets the "marker", a file that says that all have agreed on this folder. The token and the marker move with the
 folder, so the URL may change.
 """
 

@@ -1,8 +1,8 @@
 """Garbage collection of stored files: removes those that have no link and are in no list of a table or view.
 
-A link is a record in the checkpoint topic by which a checkpoint keeps its files. A list is a JSON file in the storage with the
-files of a table or of a view's saved rows. A sweep examines the candidates (files that may be unused) and deletes those that are
-due. A survey lists the storage to find further candidates. A lease is a record that postpones all removals.
+Workers run it in the background, and commands that must remove files at once call it too. A "sweep" examines the "candidates"
+(files that may be unused) and deletes those that are due. A "survey" lists the storage to find further candidates. A "lease" is a
+record that postpones all removals.
 
 Checkpoints never depend on a clock: no worker links an unused file again. But a query may still read one, and a worker that has
 lost its partition may have to copy one that it has evicted. So a file must be unused for a grace period first. Longer readers
@@ -121,6 +121,7 @@ class FileRemover:
         return {name: since - clock_start for name, since in note.items()}
 
     async def _sweep(self, publisher: Publisher, partitions: Collection[int], grace_seconds: float) -> list[str]:
+        """Delete the candidates that nothing has needed for ``grace_seconds``. Return those that are due, but must stay."""
         # Read the files first, then the lists, then the links: a link precedes its file, and a writer links a listed file before
         # it reads the list.
         await self._survey(partitions)

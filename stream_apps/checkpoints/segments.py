@@ -1,12 +1,8 @@
 """Uploads and restores segments: large parts of a state that never change, and so are stored once, as files.
 
-A snapshot (the state of a partition) has a component with named arrays for each table and view. A writer is the name under which
-a worker stores checkpoints after a recovery. A link is a record in the checkpoint topic that keeps files from being removed. A
-table's list is a JSON file in the storage that names the table's files. A group is many segments that are handled as one.
-
-In a stored snapshot, a directory of files replaces the segments. It is an ordinary array, so the manifest does not grow with each
-file.
-A load downloads none of them. Most segments of a large state are in `groups`, each with an array and a link of its own.
+The checkpoint store calls this for each checkpoint that it writes or loads. In a stored snapshot, a "directory" of files replaces
+the segments. It is an ordinary array, so the manifest does not grow with each file. A load downloads none of them. Most segments
+of a large state are in `groups`, which are handled as one, each with an array and a link of its own.
 
 Writers share files, so that a rebalance repeats no upload. A file exists as long as it has a link (`links`), or is in the list
 of its table (`table_lists`). The order of the checkpoint topic settles races between a partition's previous and current owner:
@@ -111,8 +107,8 @@ class Uploads:
         partition: the partition of the checkpoint topic that has the state's checkpoints.
         source_partition: the partition of the source topic from which the state is computed.
         claim: the key with the name of the state's newest writer.
-        owner: the prefix of the keys of the current writer.
-        links: the files of its links, by owner and number. Each link was written while its files could not be removed.
+        owner: the prefix of the keys of the current writer. In the code of links, "owner" means this text, and not a worker.
+        links: the files of its links, by ``owner`` and number. Each link was written while its files could not be removed.
         names: the files of the last stored or loaded snapshot.
         group_folders: the folders for which the last stored snapshot has checked its groups.
         copied_files: how many files the process had uploaded a second time before the last snapshot was stored.
@@ -176,7 +172,10 @@ class SegmentStore:
         self.uploaded_files = 0
 
     async def store(self, publisher: Publisher, uploads: Uploads, components: _Components) -> _Components:
-        """Return components with stored files and groups, when the files exist and the writer has links to them.
+        """Upload and link all segments. Return the components with a stored file or group in place of each.
+
+        A file that is already stored only needs a link. If that link comes too late, the file is "endangered": it may be removed
+        at any time. The loop then uploads it again under a new name.
 
         What a failed or cancelled call has uploaded is not uploaded again.
         """
@@ -388,6 +387,7 @@ class SegmentStore:
         return links
 
     async def _upload(self, publisher: Publisher, uploads: Uploads, folders: Mapping[Immutable, str]) -> _Files:
+        """Upload segments as new files, also those that already have one. Return the file of each."""
         batches = list(_form_batches(folders, BATCH_BYTES))
         upload_remaining = partial(self._upload_batches, publisher, uploads, folders, iter(batches))
         if len(batches) <= 1 or self._storage is None:  # a file in Kafka has to predict its offset

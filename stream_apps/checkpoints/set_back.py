@@ -1,8 +1,8 @@
 """Notices a Kafka that was set back, as by a restore of its disks, while the storage has kept the later rows.
 
-A table list (the JSON file that describes a stored partition of a table) is written after its checkpoint. Its version has the
-offset of the manifest, the record that completes that checkpoint. Compaction only removes the manifest in
-favour of a later record. So if the state has no record from that offset on, the topic has lost its end.
+Plans, snapshots and restores check this. A table list is written after its checkpoint, and its version has the offset of the
+manifest. Compaction only removes the manifest in favour of a later record. So if the state has no record from that offset on, the
+topic has lost its end.
 """
 
 from collections.abc import Collection, Iterable, Iterator

@@ -1,8 +1,9 @@
 """Tells the current storage from its outdated copies: the folder before a move, or a volume that was set back.
 
-The marker (the file that identifies the deployment's folder) cannot tell them apart, because copies have it too.
+The checkpoint store and the readers of tables check this. The "marker" (the file that identifies the deployment's folder) cannot
+tell the copies apart, because they have it too.
 
-A process puts a *stamp*, a small file with the next number, into its storage, and then names it in the checkpoint topic. A
+A process puts a "stamp", a small file with the next number, into its storage, and then names it in the checkpoint topic. A
 storage without the newest stamp of that topic is outdated. URLs decide nothing, so machines may mount one folder at different
 paths.
 

@@ -3,15 +3,13 @@
     GROUP/ID/tables/NAME/partition=N/     the files of a table, and its lists (`table_lists`)
     GROUP/ID/state/partition=N/           those of views, by the partition of the checkpoint topic
     GROUP/ID/views/NAME/                  the saved rows of a view, which only snapshots link (`views.saved.folder`)
-    GROUP/ID/_deployment                  the *marker*: all processes have agreed on this folder (`registration`)
+    GROUP/ID/_deployment                  the "marker": all processes have agreed on this folder (`registration`)
     GROUP/ID/_stamps/                     what tells this folder from its earlier copies (`stamps`)
 
 ``ID`` is derived from the id of the checkpoint topic. So only links in that topic decide about a folder's files, whichever
 deployments share the URL.
 
-`FileStorage` reads, writes, lists and deletes these files, in a directory or an object store. A link is a record in the
-checkpoint topic that keeps files from being removed. A list is a JSON file that describes a stored table, and saved rows are a
-view's rows as files.
+`FileStorage` reads, writes, lists and deletes these files, in a directory or an object store.
 """
 
 import io

@@ -1,9 +1,8 @@
 """Checkpoints in Kafka: a compacted topic of chunks and manifests, written in the background and read on assignment.
 
-A snapshot is the state of a place (`StateId`: a source partition in one generation), with a component for each table and view.
-Its arrays are cut into blocks, which are stored in records called chunks. Its segments (immutable stored rows) are uploaded as
-files, which records called links keep from being removed. After a checkpoint, the store also writes the table lists (JSON files
-that describe the stored tables) and a stamp (a small file that tells the current storage from older copies).
+Workers save and recover their partitions here. A "place" is a `StateId`: a source partition in one generation. The arrays of its
+snapshot are cut into "blocks", which are stored in chunks, and its segments are uploaded as files. After a checkpoint, the store
+also writes the table lists and a "stamp" (a small file that tells the current storage from older copies).
 
 A checkpoint is a cache of a function of the log, so any valid one can be used, even an old one or one of a previous owner. Only
 changed blocks are written. A manifest, written after all chunks are acknowledged, locates every block. Two manifests
@@ -298,6 +297,7 @@ class CheckpointStore:
         line.known_groups = {}
 
     async def _chunks(self, publisher: Publisher, place: StateId, line: _WriterState, writing: "_Writing") -> None:
+        """Compress the changed blocks in a thread, publish their chunks, and wait until Kafka has acknowledged all."""
         waiting: list[tuple[Delivery, int]] = []
         batches = writing.form_batches()
         while (batch := await asyncio.to_thread(writing.timed, lambda: next(batches, None))) is not None:
@@ -538,6 +538,7 @@ class CheckpointStore:
         return _WriterState(Uploads(self._at(place), place.partition, claim_key(place)))
 
     def _at(self, place: StateId) -> int:
+        """Return the partition of the checkpoint topic that has the records of a place."""
         return place.partition % self._partitions
 
 
@@ -605,6 +606,7 @@ class _Writing:
         return array
 
     def _add_array(self, parts: Blocks, name: Hashable) -> Generator[_Chunks, None, StoredArray]:
+        """Describe an array for the manifest, and yield the chunks of the blocks whose hashes the last checkpoint lacks."""
         layout = (parts.array.dtype.str, parts.array.shape[1:], parts.shuffled)
         bounds = parts.bounds.tolist()
         blocks = []

@@ -9,9 +9,6 @@ yet are in it twice: as the arrays of the checkpoint, and as a Parquet file for 
 
 Within a generation, workers never replace a list: the one with the greatest name counts. The version follows from the offset of
 the checkpoint's manifest, so a previous owner cannot set a table back, however late its upload arrives.
-
-A snapshot here is the content of a checkpoint, and a component is its part for one table or view: plain values and named arrays.
-The manifest is the record that completes a checkpoint. A group is a document that lists many files.
 """
 
 import json

@@ -1,8 +1,8 @@
 """Encodes and decodes the lists of views' saved rows, and tells the removal of unused files which files they need.
 
-Saved rows are a view's rows as Parquet files in the storage. A list is a JSON file in the view's folder that names these files;
-the one with the highest version counts. Its fields are opaque here, except for ``runs``, the lists of files. `views.saved.folder`
-gives them their meaning. Optional rows only speed up queries that scan the view.
+A "list" is a JSON file in the view's folder that names the files of its saved rows; the one with the highest version counts. Its
+fields are opaque here, except for ``runs``, the lists of files. `views.saved.folder` gives them their meaning. "Optional" rows
+only speed up queries that scan the view.
 """
 
 import json

@@ -1,7 +1,7 @@
 """Read ranges of offsets again: from a topic, outside of any consumer group, or from the files of ``fluvial archive``.
 
-Rebuilds, audits and erasures use these sources. The archive has copies of a topic's records as Parquet files, which outlast
-Kafka's retention. A range is a first offset and an exclusive end, and ranges are given by partition number.
+Rebuilds, audits and erasures use these sources. A range is a first offset and an exclusive end, and ranges are given by partition
+number.
 """
 
 import asyncio

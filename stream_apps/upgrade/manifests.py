@@ -1,11 +1,7 @@
 """Converts the manifests of earlier releases while they are loaded.
 
 Up to version 6, each part of a state said which version it needed, and a manifest without such a part was a bare list. Release
-0.3 had no owners of components, and other lists of files.
-
-A manifest is the record that describes a checkpoint. It has plain values, and a component with arrays for each step of the
-worker. A component's owner is the view to which it belongs. A link is a record that keeps a checkpoint's files from being
-removed.
+0.3 had no "owners" of components (the views to which they belong), and other lists of files.
 """
 
 import json

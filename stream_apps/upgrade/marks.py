@@ -1,6 +1,6 @@
 """Recognises the barriers of releases up to 0.4. A log cannot be converted, and reading it again must give the same rows.
 
-A barrier is the record that ends an epoch. An era is a range of epoch numbers above all earlier ones.
+Workers use this when they decode marks. An "era" is a range of epoch numbers above all earlier ones.
 """
 
 from fluvial.base.formats.columnar.records import RecordColumns

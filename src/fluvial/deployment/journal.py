@@ -3,9 +3,6 @@
 It is one key of the deployment topic, which `fluvial apply` writes after each step. It can be lost with Kafka, so the next
 command plans from what it observes, and all steps can be repeated. The journal only adds what no observation shows. What services
 must do is not here, but in the deployment record.
-
-In a resize, workers stop at a numbered mark, the *seal*, and then continue from the seeds of a new *division* of keys among
-tasks.
 """
 
 from dataclasses import asdict, dataclass, replace

@@ -2,8 +2,8 @@
 
 Kafka's own retention would also delete acknowledged events that no worker has stored, and dead letters that are still open. So
 these topics have none, and workers apply ``kafka.retention_hours`` themselves, in a background task. A record is still needed
-until the checkpoints of all worker groups have passed it. A routed table has two topics to trim: its own (the *origin*), and the
-task topic into which a router copies the records. The checkpoints of its tasks record how far they have got in the origin.
+until the checkpoints of all worker groups have passed it. A routed table has two topics to trim: its origin and its task topic.
+The checkpoints of its tasks record how far they have got in the origin.
 """
 
 import sys

@@ -1,9 +1,9 @@
 """Finds the reasons why a deployed view cannot simply continue, so that `fluvial plan` can propose a rebuild.
 
 Declarations are compared with what was read from Kafka before (`Deployed`): the checkpoints, the topics' offsets, and the newest
-rebuild of each view. No server is contacted. A view's "state" is its part of one partition's checkpoint. Its "digest", or
-fingerprint, is a hash of its plan. Its "description" has the parts of its declaration as texts by name, so that a changed digest
-can be explained to the user. A rebuild's ``raised_by`` is added to ``worker.generation`` to give the view's generation.
+rebuild of each view. No server is contacted. A view's "description" has the parts of its declaration as texts by name, so that a
+changed digest can be explained to the user. A rebuild's ``raised_by`` is added to ``worker.generation`` to give the view's
+generation.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

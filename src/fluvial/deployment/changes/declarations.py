@@ -1,9 +1,9 @@
 """Chooses the declarations that a service runs, and checks that a worker has all applied columns. The functions block.
 
-Usually, services run the "applied" declarations, which `fluvial apply` has stored in the deployment topic. A new or upgraded
-deployment has none, nor has one that has lost that topic. Then there are two candidates: the local files, which may have been
-edited without `fluvial apply`, and the copies of files that were recorded for snapshots, which may be out of date. Both are
-compared with the schemas in the registry and with the recorded digests of the views' plans.
+Usually, services run the applied declarations. A new or upgraded deployment has none, nor has one that has lost the deployment
+topic, which stores them. Then there are two candidates: the local files, which may have been edited without `fluvial apply`, and
+the copies of files that were recorded for snapshots, which may be out of date. Both are compared with the schemas in the registry
+and with the recorded digests of the views' plans.
 """
 
 from collections.abc import Iterator

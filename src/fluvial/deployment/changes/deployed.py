@@ -1,8 +1,7 @@
 """Reads from Kafka what is deployed: the record of rebuilds, the newest checkpoints, and the offsets of the topics.
 
 Commands and starting workers compare the result, `Deployed`, with the declarations. This module also deletes checkpoints and
-seeds (the first checkpoints of a rebuild) that are no longer needed. A checkpoint's "manifest" is its index, with one "component"
-for the state of each table or view. A `StateId`, here called a "place", names a checkpoint's topic, partition and generation.
+seeds that are no longer needed. A `StateId`, here called a "place", names a checkpoint's topic, partition and generation.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence

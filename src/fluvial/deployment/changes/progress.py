@@ -1,9 +1,9 @@
 """Follows the workers' checkpoints until some tables and views have caught up. Commands such as `fluvial apply` poll this.
 
-A *step* is a table or view, and an "operator" is a step in one of the topics that it reads. Changes pass through a view's topics
-in order: its tables' topics, and then the shuffle topic once for each repartition. So the wait has "rounds", and each round waits
-for the end offsets that its topics have once the round before is over. With a routed table, a round first waits until the router
-has copied the table's own topic (the *origin*) into the task topic.
+An "operator" here is a table or view in one of the topics that it reads. Changes pass through a view's topics in order: its
+tables' topics, and then the shuffle topic once for each repartition. So the wait has "rounds", and each round waits for the end
+offsets that its topics have once the round before is over. With a routed table, a round first waits until the router has copied
+the origin into the task topic.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,7 @@
 """Creates the entry of the deployment record that tells workers to compute a view again.
 
-A "digest" is a hash of a view's plan. The entry has the new digest and the replaced ones, by which an old declaration of the view
-can be recognised later.
+`fluvial apply` uses this, and so does a worker whose ``worker.generation`` was raised. The entry has the new digest and the
+replaced ones, by which an old declaration of the view can be recognised later.
 """
 
 from collections.abc import Iterable

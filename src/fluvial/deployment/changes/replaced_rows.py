@@ -1,7 +1,6 @@
 """Filters with which a sink ignores the records of a result topic that belong to another version of a view.
 
 While a view is rebuilt, its result topic has rows of both the old and the new declaration, but its Cassandra table fits only one.
-Each row has a "version", which combines its generation and its source offset into one number.
 """
 
 from collections.abc import Callable, Mapping, Sequence

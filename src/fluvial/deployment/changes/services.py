@@ -1,8 +1,8 @@
 """Lets running workers and sinks follow the changes of `fluvial apply`.
 
-The deployment record lists each rebuilt table and view, and has a "revision" that grows whenever services must react. These
-functions say which tables and views a service must "leave out" (not run for now), build settings without them, and wait for the
-next revision. The "configured" tables and views are those that the setting ``worker.pipelines`` selects.
+These functions say which tables and views a service must "leave out" (not run for now), build settings without them, and wait for
+the next revision of the deployment record. The "configured" tables and views are those that the setting ``worker.pipelines``
+selects.
 """
 
 import asyncio

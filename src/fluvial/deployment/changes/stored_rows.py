@@ -1,8 +1,4 @@
-"""Reads the Cassandra tables of views for commands that plan, apply or compare a change. All methods block.
-
-A view's "layout" describes its columns and keys, and is stored in its table's comment. A row's "version" combines its generation
-and its source offset, and is its write timestamp.
-"""
+"""Reads the Cassandra tables of views for commands that plan, apply or compare a change. All methods block."""
 
 from collections.abc import Iterable, Iterator
 from functools import cached_property

@@ -1,8 +1,7 @@
 """Counts the "open" dead letters: those that are neither redriven nor discarded. It is quick enough for ``fluvial status``.
 
-A "resolution" is a record in a separate topic which says that a letter was handled, or is open again. Letters and resolutions are
-reduced to "summaries", arrays with one row of hashes for each record, which are kept between counts. A "queue" is a dead-letter
-topic.
+Letters and their resolutions are reduced to "summaries", arrays with one row of hashes for each record, which are kept between
+counts. A "queue" is a dead-letter topic.
 """
 
 import asyncio

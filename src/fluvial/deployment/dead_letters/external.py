@@ -1,8 +1,8 @@
 """Checks and converts the dead letters of external topics, for a redrive.
 
-The copier converts the records of an external topic, which another system owns, into a topic of fluvial. Its dead letters keep
-the original record, and name as their topic the copy's name plus `SOURCE_SUFFIX`. fluvial never writes to an external topic, so a
-redrive cannot send such a record back. It converts the record again, and publishes the result to the copy.
+The copier's dead letters keep the original record, and name as their topic the copy's name plus `SOURCE_SUFFIX`. fluvial never
+writes to an external topic, so a redrive cannot send such a record back. It converts the record again, and publishes the result
+to the copy.
 """
 
 from fluvial.base.transport.messages import PlainRecord, columns_of

@@ -1,8 +1,7 @@
 """Reads dead letters from Kafka, and has the types with which commands filter, summarize and redrive them.
 
-A dead letter is a record that could not be processed, kept with the error in the topic ``TOPIC.dead-letter``. Its "stage" names
-the part of processing that has failed. A letter is never changed. Instead, a `Resolution` in a separate topic records that it was
-redriven (sent again) or discarded, or that a rebuilt table has accepted its record. Without a resolution, a letter is "open".
+A letter's "stage" names the part of processing that has failed. A letter is never changed. Instead, a `Resolution` records that
+it was redriven or discarded, or that a rebuilt table has accepted its record. Without a resolution, a letter is "open".
 """
 
 import json

@@ -1,7 +1,7 @@
 """Measures the ranges that `fluvial dead-letters discard --bad-range` lets services pass. Functions block.
 
-A service pauses a partition at a *bad range*: a stretch with too many invalid records. To "pass" it means to go on anyway, and to
-make dead letters of these records. The passed range covers all records that the topic has now, in all partitions.
+To "pass" a bad range means to make dead letters of its invalid records, instead of pausing. The passed range covers all records
+that the topic has now, in all partitions.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,9 +1,9 @@
-"""Redrives dead letters (sends their records again) or discards them, for `fluvial dead-letters`.
+"""Redrives dead letters or discards them, for `fluvial dead-letters`.
 
-A letter is "marked" as handled by a "resolution", a record in a separate topic that is written in the same transaction as the
-redriven record. A letter without one is "open". All redrives and discards use the same transactional id. A new one therefore
-fences the previous one, and Kafka aborts its open transaction before the resolutions are read. So committed letters are marked,
-and marked letters are never sent again.
+A letter is "marked" as handled by a resolution, which is written in the same transaction as the redriven record. A letter without
+one is "open". All redrives and discards use the same transactional id. A new one therefore fences the previous one, and Kafka
+aborts its open transaction before the resolutions are read. So committed letters are marked, and marked letters are never sent
+again.
 """
 
 import asyncio

@@ -1,9 +1,8 @@
 """The locks that forbid redrives into a table while it is rebuilt.
 
-A redrive publishes the record of a dead letter to its table again.
 A rebuild reads the table's records again, and may now accept some that have dead letters. A redrive at the same time would add
-these records twice. The locks are stored in the topic that records which dead letters were handled, because every redrive may
-read it. Functions block, and raise `TransportError`.
+these records twice. The locks are stored in the topic of resolutions, because every redrive may read it. Functions block, and
+raise `TransportError`.
 """
 
 import json

@@ -1,8 +1,7 @@
 """Reads the ledger from the newest checkpoints: what became of every record of every source partition.
 
-Each table and view counts its records by outcome: aggregated, duplicate, filtered, dead-lettered, or a mark without a value.
-These counts are stored in the "manifest", the index of a checkpoint. An audit compares them with the log and with the topics of
-dead letters.
+The outcomes are aggregated, duplicate, filtered, dead-lettered, and a mark without a value. Manifests store their counts.
+`fluvial status` shows them, and an audit compares them with the log and with the topics of dead letters.
 """
 
 from collections.abc import Mapping

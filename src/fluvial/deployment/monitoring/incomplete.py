@@ -1,11 +1,10 @@
 """Finds the views that are known to differ from their SELECT, because they lack records. Status reports and plans show them.
 
-A "gap" is a range of records that Kafka has deleted before a service read them. A gap stops the view until a user "accepts" the
-loss, and until then it only shows in the first offsets of the log. An accepted loss is recorded: by `fluvial apply` in the view's
-rebuild, by a worker in its checkpoint, by a copier in its position, and by a sink in the deployment topic. All but the copier's
-belong to one generation of the view, so a rebuild ends them.
+A gap stops the view until a user "accepts" the loss, and until then it only shows in the first offsets of the log. An accepted
+loss is recorded: by `fluvial apply` in the view's rebuild, by a worker in its checkpoint, by a copier in its position, and by a
+sink in the deployment topic. All but the copier's belong to one generation of the view, so a rebuild ends them.
 
-A view also lacks whatever its stored tables lack, which the "history" in each table's checkpoint says.
+A view also lacks whatever its stored tables lack, which the history in each table's checkpoint says.
 """
 
 from collections import Counter

@@ -1,7 +1,7 @@
 """The status of a deployment as plain frozen values, which `fluvial status` prints and ``/v1/status`` returns as JSON.
 
 `DeploymentStatus` contains all the others. In class names such as `TopicView`, the suffix "View" means an observation of that
-thing, not a materialized view. A *ledger* counts what became of every record that a table or view has read.
+thing, not a materialized view.
 """
 
 from collections.abc import Mapping

@@ -1,8 +1,7 @@
 """Reads the notes that services attach to their offset commits, for `fluvial status`.
 
-A note says that the service has paused a partition at a *bad range* (a stretch with too many invalid records), or that one of its
-background tasks keeps failing. A user ends a pause by "passing" the range, which lets the service go on. A service's "role" is
-"worker", "sink" or "copier".
+A note says that the service has paused a partition at a bad range, or that one of its background tasks keeps failing. A user ends
+a pause by "passing" the range, which lets the service go on. A service's "role" is "worker", "sink" or "copier".
 """
 
 from collections import defaultdict

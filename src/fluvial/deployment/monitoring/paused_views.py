@@ -1,7 +1,7 @@
 """Finds the views that workers have paused after an error, for status reports and for commands that wait for a view.
 
-A worker notes the error in the view's "component" (its state) in the checkpoint's "manifest" (its index). A view that the worker
-has "left out", and so does not run at all, is not reported.
+A worker notes the error in the view's component of the manifest. A view that the worker has "left out", and so does not run at
+all, is not reported.
 """
 
 from collections import defaultdict

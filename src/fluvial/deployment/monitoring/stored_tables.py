@@ -1,8 +1,7 @@
 """Reports on the declared tables for `fluvial status`: how many rows each has stored, and how far it is behind its topic.
 
-The figures come from the "manifests" (indexes) of the newest checkpoints, which have a "component" for each table. A routed table
-is stored by tasks that read a task topic, so its progress in its own topic is in each task's ``origin_offsets``. A component's
-``doubts`` count the change records of an external database that may have left a wrong row.
+The figures come from the manifests of the newest checkpoints. A routed table's progress in its origin is in each task's
+``origin_offsets``. A component's ``doubts`` count the change records of an external database that may have left a wrong row.
 """
 
 from collections import Counter

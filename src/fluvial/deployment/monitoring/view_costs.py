@@ -1,6 +1,6 @@
 """Sums the CPU time, changed rows and state size of each view over all partitions, for `fluvial status` and `fluvial explain`.
 
-Workers write these figures into the "manifest" (the index) of each checkpoint. One view's figures in one manifest are a "report".
+Workers write these figures into the manifest of each checkpoint. One view's figures in one manifest are a "report".
 """
 
 import time

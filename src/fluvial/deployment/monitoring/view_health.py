@@ -2,7 +2,7 @@
 
 The state follows from what the checkpoints say about the view, and from its "freshness": the time through which Cassandra has all
 its rows, what it is waiting for, and for how long the observer has seen it wait. A view that seems late is first "waiting", and
-only "behind" once that has lasted for `SETTLE_SECONDS`. A view's *lag* is the delay that its declaration allows.
+only "behind" once that has lasted for `SETTLE_SECONDS`.
 """
 
 from typing import get_args

@@ -1,8 +1,7 @@
 """Alters the Cassandra table and the registry subject of a view whose declaration has changed, for `fluvial apply`.
 
-A row's write timestamp in Cassandra is its version, made of its generation and its offset. So dropped columns need care:
-Cassandra hides all cells that are older than the drop. The ``note`` of a `TableSpec` is the table's comment, which has the view's
-layout.
+A row's write timestamp in Cassandra is its version, so dropped columns need care: Cassandra hides all cells that are older than
+the drop. The ``note`` of a `TableSpec` is the table's comment, which has the view's layout.
 """
 
 from collections.abc import Mapping

@@ -1,8 +1,7 @@
 """Chooses and records the division of a new or restored deployment. All functions block, and raise `FluvialError` if Kafka fails.
 
-A *division* is one way to divide keys among tasks, and has a number. In division 0, each partition of a table's own topic is a
-task. All others are "routed": a router copies the records into task topics, whose names contain the number. A division's
-``version_base`` is added to offsets, so that row versions continue above those of earlier divisions.
+`fluvial init`, restores and resizes use this. The names of task topics contain the division's number. Its ``version_base`` is
+added to offsets, so that row versions continue above those of earlier divisions.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
 """Derives the Kafka ACLs and Cassandra grants that each service needs, and prints or creates them for `fluvial init --rights`.
 
 A "service" here is any process or command with a user of its own, such as "worker", "erase" or "status". A "role" is that user's
-name in Kafka and Cassandra, except in ``topic.role``, which is the purpose of a topic. Division 0 is a deployment without
-routers; "routed" divisions have task topics, whose names change at each resize.
+name in Kafka and Cassandra, except in ``topic.role``, which is the purpose of a topic. The names of task topics change at each
+resize.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,8 +1,8 @@
 """Registers and compares the Avro schemas of SQL tables in the schema registry, for edits and for undoing them.
 
-Each table has a "subject": the registry's list of versions of its schema. The latest version tells producers what to write, and
-`fluvial plan` what is deployed. A schema that fluvial has made from a declaration has the attribute `SQL_TABLE`, from which
-`TableRules` reads the column types and constraints. The earlier names of a renamed column are its Avro aliases.
+The latest version in a table's subject tells producers what to write, and `fluvial plan` what is deployed. A schema that fluvial
+has made from a declaration has the attribute `SQL_TABLE`, from which `TableRules` reads the column types and constraints. The
+earlier names of a renamed column are its Avro aliases.
 
 All functions block, and raise a `RegistryUnavailableError` if the registry does not answer.
 """

@@ -1,8 +1,7 @@
 """Derives the Kafka topics that a deployment needs, creates or deletes topics, and compares existing ones with their declaration.
 
-Besides the declared topics, a worker group has internal ones for its checkpoints, for the files of stored rows (*segments*), and
-for its deployment record. In a "routed" division, routers copy the records of tables into task topics, with one partition for
-each task. A topic's "role" is its purpose, such as "events", "results" or "dead-letter".
+Besides the declared topics, a worker group has internal ones for its checkpoints, for segments, and for its deployment record. A
+routed division adds task topics. A topic's "role" is its purpose, such as "events", "results" or "dead-letter".
 """
 
 import time

@@ -1,8 +1,7 @@
 """Assembles a snapshot from the newest checkpoints, without a pause of the workers. All functions block.
 
-Besides the checkpoints, a snapshot has the *in-flight records* between them and the ends of their logs, the *saved rows* of views
-whose events expire (their results as files), the declarations and the schemas. It also has the *erasure number*, which grows with
-each erasure, and so tells later whether the snapshot may contain erased ids. Storing the snapshot is left to the caller.
+`keeper` and backups call this, and store the result. Besides the checkpoints, a snapshot has their in-flight records, the saved
+rows of views whose events expire, the declarations, the schemas and the erasure number.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,7 @@
 """Keeps the *erasure number* in three places, so that it outlives the loss of any two: Kafka, the storage and Cassandra.
 
-The number grows with each `fluvial erase`. Each snapshot and backup has the number of its time, so a restore can tell whether it
-would bring an erased id back. All functions block.
+A restore compares it with the number of a snapshot or backup, to tell whether it would bring an erased id back. All functions
+block.
 """
 
 from fluvial.base.cassandra import cassandra_errors, connected

@@ -1,11 +1,11 @@
 """Takes and removes the snapshots in ``storage.url``, for workers and commands.
 
-A snapshot shares the files of stored rows with the checkpoints. It keeps them from deletion as a checkpoint does, by "links":
-records in the checkpoint topic that list files in use. So workers need not look at snapshots before they remove files. The folder
-of snapshots is authoritative: missing links are written again, and those without a snapshot are deleted.
+A snapshot shares the files of stored rows with the checkpoints. It keeps them from deletion as a checkpoint does, by links, so
+workers need not look at snapshots before they remove files. The folder of snapshots is authoritative: missing links are written
+again, and those without a snapshot are deleted.
 
-The *erasure number* grows with each erasure, and a snapshot with a lower one may contain erased ids. So an erasure either removes
-all snapshots, or keeps them and records what their restore must erase (a `KeptErasure`).
+Earlier snapshots may contain an erased id. So an erasure either removes all snapshots, or keeps them and records what their
+restore must erase (a `KeptErasure`).
 """
 
 from collections import defaultdict

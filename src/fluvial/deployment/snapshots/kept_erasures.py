@@ -1,9 +1,9 @@
 """Records the erasures that have left earlier snapshots in place, and that a restore of these must therefore repeat.
 
-The *erasure number* grows with each erasure, and each snapshot has the number of its time. A kept erasure is recorded with the
-numbers before and after it, so the records form a chain that ends at the present number. A snapshot may stay, and can be
-restored, while that chain reaches back to its own number. Any other erasure leaves no record, which breaks the chain, and so does
-the loss of a record. So a missing fact always ends in a refusal, and never brings an id back.
+A kept erasure is recorded with the erasure numbers before and after it, so the records form a chain that ends at the present
+number. A snapshot may stay, and can be restored, while that chain reaches back to its own number. Any other erasure leaves no
+record, which breaks the chain, and so does the loss of a record. So a missing fact always ends in a refusal, and never brings an
+id back.
 
     @erasure|kept-NUMBER          in the checkpoint topic, for a loss of the storage
     kept-erasures/NUMBER.json     in the storage, for a loss of Kafka; backups get a copy

@@ -1,10 +1,7 @@
 """The parts of a snapshot: a copy of the checkpoints of all tables and views, to which a restore or an undo can return.
 
-An "undo" returns a running deployment to a snapshot, and takes back the edits and writes since. A "component" is the state of one
-table or view in a checkpoint, and a `ListedTable` is one partition of a table. *In-flight records* are those between the
-checkpoints and the ends of their logs. *Saved rows* are a view's results as files.
-
-The attributes of `SnapshotTable`, `SnapshotSummary` and `SavedCheckpoint` are the stored fields.
+A `ListedTable` is one partition of a table. The attributes of `SnapshotTable`, `SnapshotSummary` and `SavedCheckpoint` are the
+stored fields.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -2,8 +2,8 @@
 
     writes/ID.KIND.json     one write. ID is its time, in the form of a snapshot's id, so that ids sort by time
 
-A "write" is a ``DELETE``, an ``INSERT`` or an import. An undo takes it back by returning to the snapshot before it, so its file
-is removed with the last such snapshot. All functions block, and raise `StorageError`.
+An undo takes back a ``DELETE``, an ``INSERT`` or an import by returning to the snapshot before it, so the write's file is removed
+with the last such snapshot. All functions block, and raise `StorageError`.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Detects "losses": topics or Cassandra tables that were lost, recreated or set back after a view's rows were written.
+"""Detects losses: topics or Cassandra tables that were lost, recreated or set back after a view's rows were written.
 
 Sinks run this check regularly, and workers and commands when they start. For each view, sinks keep a "progress record" in
 Cassandra, with the ids and end offsets of its topics and how far its rows were written. The check compares that record with

@@ -1,7 +1,6 @@
 """Checks the views that cannot be computed again because their events expire, for commands that look for lost rows.
 
-The results of such a view are also kept as files in the storage, its *saved rows*. They are the only other copy of its *frozen*
-rows: those whose events have expired. Importing this does not load DuckDB.
+The saved rows of such a view are the only other copy of its frozen rows. Importing this does not load DuckDB.
 """
 
 from collections.abc import Iterable, Sequence

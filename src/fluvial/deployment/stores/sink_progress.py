@@ -2,7 +2,7 @@
 
 Each generation of a view has one, with the ids and end offsets of its topics, and how far its rows were written. Comparing it
 with Kafka later shows whether either server was lost or set back. The same table has two kinds of "notes": that a view is being
-"refilled" (its lost rows are written again), and the number of the last erasure, by which a restore notices erased ids.
+refilled, and the erasure number, by which a restore notices erased ids.
 """
 
 import dataclasses

@@ -1,9 +1,8 @@
 """Finds out whether Cassandra has lost rows of a view whose events expire, also if Kafka no longer has these rows.
 
-It looks up samples of the view's *saved rows*, a copy of its results as sorted runs of files in the storage. These files hold
-"entries": versions of rows, or tombstones. The view's "history" is the saved rows plus the later records of its result topic. It
-has a "gap" if some of these are lost, and is "settled" unless the view is removed or being rebuilt. A row is *frozen* once its
-events have expired. All functions block, and raise `FluvialError`.
+`fluvial apply` and the checks in `saved_views` use this. It looks up samples of the view's saved rows in its table. Here, a
+view's history has a "gap" if some of it is lost, and is "settled" unless the view is removed or being rebuilt. All functions
+block, and raise `FluvialError`.
 """
 
 from collections.abc import Collection, Iterator, Sequence

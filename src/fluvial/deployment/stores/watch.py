@@ -1,7 +1,7 @@
 """The part of a sink that looks for losses and stores progress records, before its first row and then regularly.
 
-A "loss" is a topic or a Cassandra table that was lost, recreated or set back after rows were written. `StoreCheck` finds losses
-by comparing the servers with the "progress records", in which sinks note in Cassandra how far they have written each topic.
+`StoreCheck` finds losses by comparing the servers with the "progress records", in which sinks note in Cassandra how far they have
+written each topic.
 """
 
 import asyncio

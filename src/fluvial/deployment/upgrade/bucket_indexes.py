@@ -1,7 +1,7 @@
 """Adds the index of time buckets to the views that releases up to 0.6 have written. `fluvial apply` calls this.
 
-A view's rows in Cassandra can be partitioned by time bucket. The index lists the buckets that have rows, so that readers need not
-query empty ones. It is marked as complete once it covers all stored rows.
+The index lists the buckets that have rows, so that readers need not query empty ones. It is marked as complete once it covers all
+stored rows.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,8 @@
 """Converts the interrupted operations of releases 0.4 and 0.5 into an entry of the journal, which names the unfinished command.
 
 These releases had no journal, but separate records in the deployment topic for a pending restore and for the decision of a
-resize. A resize is identified by the number of its *seal*, the mark at which workers stop; it is over once that seal is lifted.
-An interrupted edit needs no entry, because the deployment record has all that its next plan needs.
+resize. A resize is identified by the number of its seal, and is over once that seal is lifted. An interrupted edit needs no
+entry, because the deployment record has all that its next plan needs.
 """
 
 from collections.abc import Mapping, Sequence

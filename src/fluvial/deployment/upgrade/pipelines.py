@@ -1,8 +1,8 @@
 """Recognises what the pipelines of releases up to 0.6 have left, and keeps other code from discarding it. The functions block.
 
 In these releases, a pipeline was not a view: it had its own kind of state in the checkpoints, and its own kind of Cassandra
-table. Services refuse such a deployment until `fluvial apply` has converted it. A "component" is one state in a checkpoint, and a
-"rekeyed topic" is a copy of a topic under another record key.
+table. Services refuse such a deployment until `fluvial apply` has converted it. A "rekeyed topic" is a copy of a topic under
+another record key.
 """
 
 from collections.abc import Iterable, Mapping

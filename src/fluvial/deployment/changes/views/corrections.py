@@ -1,9 +1,8 @@
 """Finds the deletions and erasures that the rebuild of a routed table must repeat. Both are called "corrections" here.
 
-A routed table has two topics: producers write to its own topic, the *origin*, and a router copies the records into a *task
-topic*, which workers read. A correction reaches the workers as marks (records without a value) in the task topic. These marks are
-lost in a resize, and they name events by numbers that a rebuild changes. So each correction also writes "lasting" marks into the
-origin, which name the events by their values. Routers drop these marks, and this module reads them back.
+A correction reaches the workers as marks in the task topic. These marks are lost in a resize, and they name events by numbers
+that a rebuild changes. So each correction also writes "lasting" marks into the origin, which name the events by their values.
+Routers drop these marks, and this module reads them back.
 """
 
 from collections.abc import Sequence

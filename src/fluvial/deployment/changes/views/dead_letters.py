@@ -2,8 +2,8 @@
 
 After an edit, a table may accept records that it once refused. If such a record was redriven, its copy is in the log too, so the
 rebuild must skip the original (`find_redriven_offsets`). Otherwise the rebuild notes that it has accepted the record, so that the
-dead letter can be closed (`WatchedRecords`). Dead letters name offsets in the table's own topic, the *origin*, even if workers
-read the records in packs from a task topic.
+dead letter can be closed (`WatchedRecords`). Dead letters name offsets in the origin, even if workers read the records in packs
+from a task topic.
 """
 
 import asyncio

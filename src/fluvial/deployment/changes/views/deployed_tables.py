@@ -1,13 +1,10 @@
 """Finds the stored rows of a table, from which `fluvial plan` and `fluvial apply` compute a change.
 
 It also finds rows that a worker would refuse. They may be of another topic, declaration or ``worker.generation``. Or they may
-only be in a seed (the first checkpoint of a rebuild), in a table list (a JSON copy of the table's checkpoint in the storage), or
-in private copies (rows that views with an old plan have stored for themselves).
+only be in a seed, in a table list, or in private copies (rows that views with an old plan have stored for themselves).
 
-In this module, the type `Snapshot` and the attribute ``snapshots`` mean the loaded content of one partition's checkpoint. It has
-a "component" with the state of each table and view, and its "manifest" is its index without the arrays. "A snapshot" in prose is
-what users restore, or return to with an "undo". A routed table has two topics: producers write to the *origin*, and workers read
-the task topic. In division 0, there is no router, and workers read the origin.
+The type `Snapshot` and the attribute ``snapshots`` mean the loaded content of one partition's checkpoint, while "a snapshot" in
+prose is what users restore.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,8 +4,7 @@ A "version" of a view is the view with one of its possible plans, and is identif
 digest. For other views, the first worker records the digest that their checkpoints show. So a partition that has lost its
 checkpoint computes the same rows again.
 
-This module also chooses a plan with which a view can share the work of running views, and advises of better plans. A view's
-"parts" are the plans that it needs: those of the views that it reads ("scans"), and last its own.
+This module also chooses a plan with which a view can share the work of running views, and advises of better plans.
 """
 
 import logging

@@ -1,8 +1,7 @@
 """Reads the published rows of a view while its workers go on changing them, for `fluvial compare` and `fluvial apply`.
 
-The rows are merged from "entries". An entry is one version of one row: its Cassandra values (*cells*) and a hash of its primary
-key (`KEY_DIGEST`), or a tombstone for a deletion. Entries come from the view's result topic, together with either its saved rows
-(files in the storage) or a scan of its Cassandra table.
+The rows are merged from entries, which a hash of the primary key (`KEY_DIGEST`) assigns to their rows. Entries come from the
+view's result topic, together with either its saved rows or a scan of its Cassandra table.
 """
 
 from collections.abc import Iterator

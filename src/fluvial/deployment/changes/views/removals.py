@@ -1,10 +1,8 @@
 """Finds out what the removal of tables and views would discard, for `fluvial plan`, `fluvial apply` and starting workers.
 
 Rows that Kafka no longer has stay until ``--drop-removed``, so applying older declarations by mistake can be undone. Such rows
-are in stored tables, and in the "forks" and "private copies" of some views: a table's rows that a view keeps for itself. Workers
-copy an undeclared state into each new checkpoint, as long as its generation stays.
-
-In checkpoints, each table or view is a *step* with a "component" (its state). The name of a table's step begins with ``table:``.
+are in stored tables, and in the forks and private copies of some views: a table's rows that a view keeps for itself. Workers copy
+an undeclared state into each new checkpoint, as long as its generation stays.
 """
 
 from collections.abc import Collection, Mapping

@@ -1,7 +1,7 @@
 """Describes a partition of a table after `fluvial apply` has replayed the records that follow a snapshot's checkpoints.
 
 The loader of stored states produces this value, and the rebuild of the table continues from it. The table's state includes the
-*frozen states* of its views: what they have computed from events that have since expired. Importing this does not load DuckDB.
+frozen states of its views. Importing this does not load DuckDB.
 """
 
 from collections.abc import Sequence

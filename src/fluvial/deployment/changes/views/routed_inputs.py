@@ -1,8 +1,7 @@
-"""Decides which stored rows and records make up a "routed" table after a change, and what it lacks then.
+"""Decides which stored rows and records make up a routed table after a change, and what it lacks then.
 
-`fluvial plan` and `fluvial apply` both use this. Producers write to the table's own topic, the *origin*. A router copies the
-records in *packs* to the task topic, which has one partition for each task. So each task consists of its stored rows, then its
-*tail* (the rest of its partition of the task topic), and then its further records in the origin.
+`fluvial plan` and `fluvial apply` both use this. Each task consists of its stored rows, then its "tail" (the rest of its
+partition of the task topic), and then its further records in the origin.
 
 A tail only adds marks, and records that the origin has lost. So a task can do without its tail: deletions and erasures, together
 called "corrections", also leave marks in the origin, from which they can be repeated.
@@ -40,7 +39,10 @@ def choose_inputs_class(table: SqlTable) -> type[TableInputs]:
 
 
 class RoutedInputs(TableInputs):
-    """The inputs of a routed table. "Log" means its task topic, but ``recipe.log`` says what became of the origin."""
+    """The inputs of a routed table. "Log" means its task topic, but ``recipe.log`` says what became of the origin.
+
+    The base class `TableInputs` documents the fields, and the members that have no docstring here.
+    """
 
     @property
     def has_same_log(self) -> bool:

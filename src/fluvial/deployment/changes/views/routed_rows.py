@@ -1,8 +1,7 @@
-"""Computes the rows of a "routed" table before and after a change, in local files, for `fluvial plan` and `fluvial apply`.
+"""Computes the rows of a routed table before and after a change, in local files, for `fluvial plan` and `fluvial apply`.
 
-Producers write to the table's own topic, the *origin*. A router copies the records in *packs* to the task topic, which has one
-partition for each task. A task consists of its stored rows, its *tail* (the unread rest of its partition), and its further
-records in the origin. `RoutedInputs` decides which of these to use, and this module reads them.
+A task consists of its stored rows, its "tail" (the unread rest of its partition), and its further records in the origin.
+`RoutedInputs` decides which of these to use, and this module reads them.
 
 A rebuild routes the rest of the origin in memory, so that all tasks end at the same origin offsets. Routers of a new generation
 begin there, and the tasks ignore what previous routers still write. This handles edits, other record keys, and lost topics alike.
@@ -49,7 +48,11 @@ def choose_rows_class(table: SqlTable) -> type[TableRows]:
 
 
 class RoutedRows(TableRows):
-    """Computes the rows of a routed table. During a rebuild, its partitions have artificial offsets until `hand_over`."""
+    """Computes the rows of a routed table. During a rebuild, its partitions have artificial offsets until `hand_over`.
+
+    The base class `TableRows` converts the stored rows (`_keep_rows`), opens the stages that decode records (``_open_…``), and
+    passes records of the task topic through them (`_process`). This class adds the records of the origin.
+    """
 
     _inputs: RoutedInputs
 
@@ -70,6 +73,7 @@ class RoutedRows(TableRows):
         return [partition.table for partition in partitions]
 
     def fill_all(self, listen: Callable[[DeployedPartition], LogListener]) -> list[TablePartition]:
+        """Return all tasks after the change. A rebuild reads their tails, and then the origin from one edit to the next."""
         if not self._recipe.is_rebuilt:
             return super().fill_all(listen)
         sources = self._inputs.partitions
@@ -243,6 +247,7 @@ def _find_table(stage: PartitionStage) -> StoredTable:
 async def _deliver(
     records: Sequence[ProducerRecord], stages: Sequence[PartitionStage], listeners: Sequence[LogListener], now_ms: int
 ) -> None:
+    """Give each stage the records for its task, as if they were the next ones in its partition of the task topic."""
     by_task = defaultdict(list)
     for record in records:
         by_task[record.partition].append(record)

@@ -1,8 +1,7 @@
 """The decisions of `fluvial plan` about a stored table, as plain values that `fluvial apply` carries out.
 
-A "recipe" says from which rows and records the table is made. *Seeds* are the first checkpoints of a rebuilt table or of its new
-views, which `fluvial apply` computes from the recipe. A "routed" table is read from a task topic, into which a router copies its
-records. Importing this does not load DuckDB.
+A "recipe" says from which rows and records the table is made. `fluvial apply` computes the seeds of the table and of its new
+views from it. Importing this does not load DuckDB.
 """
 
 from collections.abc import Sequence

@@ -2,9 +2,8 @@
 
 `fluvial plan` and `fluvial apply` both use this. Each partition keeps its stored rows up to some offset, and reads the records
 from there on from Kafka or the archive. The table's "recipe" has the plan's decisions, such as whether to read the log again. A
-partition's "history" says which columns it has stored in which "periods", how many records it has missed, and where deletions
-are. The *origin* is the topic that producers write. Here it is also the log that workers read; `RoutedInputs` handles tables with
-a router between the two.
+partition's history says which columns it has stored in which "periods", how many records it has missed, and where deletions are.
+This module is for division 0, and `RoutedInputs` handles routed tables.
 """
 
 import asyncio
@@ -180,6 +179,7 @@ class TableInputs:
         return history
 
     def _choose_input(self, deployed: DeployedPartition) -> PartitionInput:
+        """Decide from which offset a partition's records are read, and what the history of the earlier rows is."""
         available = self.available_offsets[deployed.number]
         history = self._convert_history(deployed)
         first = self.skip_deletions(deployed, max(available, self._find_least_offset(deployed)))

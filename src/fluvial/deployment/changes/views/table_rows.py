@@ -321,6 +321,7 @@ class TableRows:
         return _drop_records(records, mark_offsets)
 
     async def _process(self, stage: PartitionStage, end: int, listener: LogListener) -> None:
+        """Pass the records from the offset of a stage to ``end`` through it, without the marks that the change ignores."""
         [operator] = stage.operators_of(TableOperator)
         first = stage.next_offset
         async for fetched in self._inputs.read(stage.partition, first, end):

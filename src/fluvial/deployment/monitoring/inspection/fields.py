@@ -1,7 +1,6 @@
 """Finds the columns that only get nulls, because a producer has renamed or dropped their fields. All functions block.
 
-A "producer" writes Avro records with a schema of its own. A *copier* converts an external topic, and notes vanished fields in the
-position that it stores. `fluvial status` and `fluvial doctor` show the problems.
+A copier notes vanished fields in the position that it stores. `fluvial status` and `fluvial doctor` show the problems.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,6 +1,6 @@
 """Reconstructs the declaration that a table had before an edit, and compares it with the new one, for plan and apply.
 
-The previous declaration is pieced together from three sources: the table's schemas in the registry, the "histories" in its
+The previous declaration is pieced together from three sources: the table's schemas in the registry, the histories in its
 checkpoints, and its "description" there (its options as texts). A history has the stored types, and "periods": stretches of
 records of which the same columns were stored. A column's ``names`` are its present name and those of ``renamed_from``.
 """

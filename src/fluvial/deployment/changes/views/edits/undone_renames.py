@@ -1,4 +1,4 @@
-"""Lets a table that an "undo" returns to a snapshot read the later records, whose columns may have been renamed since.
+"""Lets a table that an undo returns to a snapshot read the later records, whose columns may have been renamed since.
 
 A table has a list of recorded edits, by which a rebuild decodes each record as it was declared when it was written. Each edit has
 the previous definitions of its columns by their new names, and ``cleared_columns``: the names that it takes from other columns.
