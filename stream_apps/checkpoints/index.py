@@ -1,7 +1,7 @@
 """An index in memory of the keys in the checkpoint topic, which is updated by reading only the new records.
 
 Workers use it to confirm their checkpoints, and to find unused files. The topic has chunks, manifests, links, and "entries",
-which say that a file is stored in Kafka. The index drops the values of chunks. An exact read passes through a whole partition
+which say that a file is stored in Kafka. The index drops the values of chunks. An "exact" read passes through a whole partition
 again.
 
 Kafka removes the tombstones of this topic after a minute, so a reader can miss a deletion. It never misses a key or its newest
@@ -137,6 +137,7 @@ class RecordKeyIndex:
             return records
 
     def _update(self, partitions: Collection[int], exact_partitions: Collection[int]) -> dict[int, RecordsByKey]:
+        """Read the new records, and return all records by partition. Each of ``exact_partitions`` is then read again in full."""
         with self._thread_lock:
             indexes = self._read_news(partitions)
             records = {number: index.records.copy() for number, index in indexes.items()}

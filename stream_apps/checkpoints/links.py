@@ -40,7 +40,7 @@ def encode_link(names: Iterable[str]) -> bytes:
 
 
 def read_linked_names(records: Iterable[StoredRecord]) -> set[str]:
-    """Return the files that the links among some records name. The owner of a damaged link finds its files unlinked."""
+    """Return the files that the links among some records name. A damaged link names none, so its writer finds them unlinked."""
     names: set[str] = set()
     for record in records:
         if _NUMBERED_LINK in record.key:
@@ -79,7 +79,7 @@ class LinkedNames:
 
     @property
     def has_damaged_link(self) -> bool:
-        """Whether a link cannot be read. It may name any file, and its owner may not be running to write it again."""
+        """Whether a link cannot be read. It may name any file, and its writer may not be running to write it again."""
         return bool(self._damaged_links)
 
     def has_link(self, value: bytes) -> bool:

@@ -1,7 +1,8 @@
 """Checks whether Cassandra still has the rows that sinks have written, to detect an emptied or restored table.
 
-It reads the oldest and the newest committed records in a partition of a view's result topic, and looks up their rows in the
-view's table. A row counts as missing if the table has none, or only an older version, unless it was deleted or erased on purpose.
+The checks in `losses` and `view_rows` use this. It reads the oldest and the newest committed records in a partition of a view's
+result topic, and looks up their rows in the view's table. A row counts as missing if the table has none, or only an older
+version, unless it was deleted or erased on purpose.
 """
 
 import math
@@ -70,6 +71,7 @@ class RowSampler:
         return max((share for share in shares if share is not None), default=None)
 
     def _sample(self, partition: int, begin: int, end: int) -> float | None:
+        """Return the share of the rows in a range of offsets that the table lacks without a reason; None if that is unknown."""
         topic = self.result.result_topic
         records = self._read(partition, begin, end)
         rows = self._expected_rows(records, self.decoder.decode(records))

@@ -29,7 +29,7 @@ from fluvial.stream_apps.plan.views.syntax import Tree, column_of, parse_express
 
 
 class _Growth(IntEnum):
-    """How far a join can multiply rows."""
+    """How far a join can multiply rows: not at all, by an equal key, by another condition, or without any condition."""
 
     NONE = 0
     BY_KEY = 1
@@ -126,6 +126,7 @@ class _JoinPlanner:
         return True
 
     def _estimate_join(self, left: _Subtree, right: _Subtree) -> _Cost:
+        """Return the cost of joining two subtrees. Costs are compared by their growth first, and then by the estimated rows."""
         share = left.share * right.share
         if anchor := self._find_anchor(left, right):
             return _Cost(_Growth.NONE, anchor.size * share)
