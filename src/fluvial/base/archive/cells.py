@@ -1,4 +1,9 @@
-"""Convert record columns to Arrow arrays and back, without an object per record."""
+"""Converts Kafka records to the rows of an archive's Parquet files and back, without an object per record.
+
+The archive's writer calls `to_arrow`. Its reader and erasures call `from_arrow`, which gives the same columns as a fetch. Most of
+the work is for headers. A file has them as a list of structs, whereas `RecordColumns` keeps Kafka's "header section": the number
+of headers, and then each name and value after its length. These numbers are zigzag varints, and the length −1 means null.
+"""
 
 import numpy as np
 import pyarrow as pa
@@ -72,6 +77,7 @@ def from_arrow(table: pa.Table, topic: str, partition: int) -> RecordColumns:
 
 
 def _headers(buffer: U8, header_start: I64) -> pa.Array:
+    """Return the header sections that begin at ``header_start`` as an Arrow list of `HEADER` for each record."""
     n = len(header_start)
     offsets = np.zeros(n + 1, np.int32)
     total = _count_headers(buffer, header_start, offsets)
@@ -127,6 +133,7 @@ def _longs(column: pa.ChunkedArray) -> I64:
 
 @kernel
 def _count_headers(buffer: U8, header_start: I64, offsets: np.ndarray) -> int:
+    """Write the n + 1 offsets of the Arrow lists, and return the number of all headers."""
     total = 0
     for i in range(len(header_start)):
         count, _ = read_header_count(buffer, header_start[i])
@@ -137,6 +144,7 @@ def _count_headers(buffer: U8, header_start: I64, offsets: np.ndarray) -> int:
 
 @kernel
 def _find_headers(buffer: U8, header_start: I64, spans: I64) -> None:
+    """Fill ``spans``, int64[4, headers], with the start and length of each name, and the start and length of each value."""
     row = 0
     for i in range(len(header_start)):
         count, at = read_header_count(buffer, header_start[i])
@@ -151,6 +159,7 @@ def _find_headers(buffer: U8, header_start: I64, spans: I64) -> None:
 
 @kernel
 def _putvarint(out: U8, at: int, value: np.int64) -> int:
+    """Write a zigzag varint, and return the position after it."""
     left = np.uint64((value << 1) ^ (value >> 63))
     while left >= np.uint64(0x80):
         out[at] = np.uint8((left & np.uint64(0x7F)) | np.uint64(0x80))
@@ -171,6 +180,10 @@ def _write_headers(
     out: U8,
     section: I64,
 ) -> int:
+    """Write each record's header section to ``out``, and its start to ``section``. Return the number of written bytes.
+
+    ``counts`` has the number of headers of each record. ``valid`` is false for each header whose value is null.
+    """
     at, h = 0, 0
     for i in range(len(counts)):
         section[i] = at

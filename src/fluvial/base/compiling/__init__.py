@@ -1,6 +1,11 @@
-"""Decorators that compile this package's kernels with numba, and intrinsics for them.
+"""Decorators that compile fluvial's kernels with numba, and intrinsics for them.
 
-Compiled code is cached by `fluvial.base.compiling.kernel_cache`.
+Every kernel uses one of the five decorators below, whose comments say when to choose which. `kernel_cache` keeps the machine code
+between runs.
+
+An intrinsic is a function for kernels that emits LLVM instructions, for something that numba cannot express or compiles into slow
+code. Its first parameter, ``typingctx``, is supplied by numba, and callers leave it out. It returns its signature and a function
+that generates the code, or None if it does not accept the types of the arguments.
 """
 
 from collections.abc import Callable
@@ -17,6 +22,8 @@ _OPTIONS: dict[str, Any] = {"nogil": True, "no_cfunc_wrapper": True}
 
 
 def _with_cache(compile_function: Any) -> Any:
+    """Return a decorator that compiles like ``compile_function``, and keeps the result in fluvial's cache instead of numba's."""
+
     def decorate(function: Callable[..., Any]) -> Any:
         dispatcher = compile_function(function)
         # With `cache=True`, numba would create folders and read the source file while the module is imported.
@@ -56,6 +63,7 @@ def _as_pointer(builder: Any, address: Any, bits: int = 8) -> Any:
 
 
 def _emit_prefetch(builder: Any, pointer: Any) -> None:
+    """Emit LLVM's prefetch, with the arguments for writing (1), the highest locality (3) and the data cache (1)."""
     number = ir.IntType(32)
     kind = ir.FunctionType(ir.VoidType(), [pointer.type, number, number, number])
     hint = cgutils.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0i8")

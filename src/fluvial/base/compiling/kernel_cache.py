@@ -1,8 +1,9 @@
 """The cache of compiled kernels, which is invalidated when any kernel changes.
 
-numba's own cache only checks the file of the compiled function. After a change in a called function of another file it
-keeps using the old machine code, which gives wrong results or crashes the process. So the cache folder is named by a digest
-of all kernel sources. It is chosen when the first kernel is called, so that importing a kernel performs no I/O.
+numba's own cache only checks the file of the compiled function. After a change in a called function of another file it keeps
+using the old machine code, which gives wrong results or crashes the process. So the cache folder is named by a digest of all
+kernel sources. It is chosen when the first kernel is called, so that importing a kernel performs no I/O. The decorators of this
+package give each kernel a `LazyCache`.
 
 An installation may come with a cache of its own, as the container image does. That one is only read, so it also works on a
 read-only file system, and for any user.
@@ -43,6 +44,8 @@ _PACKAGE_FOLDER = Path(__file__).parents[2]
 
 
 class _Locator(UserProvidedCacheLocator):  # type: ignore[misc]
+    """Tells numba where the cache files of a function are. An ``_Implementation`` only serves to select its locator."""
+
     @classmethod
     def get_suitable_cache_subpath(cls, source_path: str) -> str:
         """Let all installations with equal kernels share their machine code: numba's name depends on the absolute path."""

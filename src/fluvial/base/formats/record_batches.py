@@ -1,7 +1,13 @@
-"""Parse the record batches in a fetch response into `RecordColumns`, without an object per record.
+"""Parses the record batches in a fetch response into `RecordColumns`, without an object per record.
 
-Headers of batches are read first, then batches are verified and decompressed into one buffer, then records are parsed.
-Layout: Kafka's message format v2, https://kafka.apache.org/documentation/#recordbatch (all integers big-endian).
+`transport.fetch` uses it for every fetch, in three steps. `walk` reads the header of each batch, and `readable` chooses those
+with committed data. `parse` verifies the checksums, decompresses the chosen batches into one buffer, and locates each record in
+it. Keys and values are not copied again, and the length −1 means null.
+
+The headers of a record stay encoded in that buffer, as its "header section". The functions from `header_value` on search these
+sections, for example to recognise marks.
+
+The layout is Kafka's message format v2: https://kafka.apache.org/documentation/#recordbatch. Fixed-size integers are big-endian.
 """
 
 from collections.abc import Callable
@@ -119,6 +125,7 @@ def readable(headers: BatchHeaders, aborted: list[tuple[int, int]]) -> Mask:
 
 @kernel
 def _be(data: U8, at: int, width: int) -> np.int64:
+    """Return the big-endian integer in ``width`` bytes. It is signed if the width is 8, and otherwise unsigned."""
     value = np.int64(0)
     for i in range(at, at + width):
         value = (value << 8) | np.int64(data[i])
@@ -127,12 +134,17 @@ def _be(data: U8, at: int, width: int) -> np.int64:
 
 @kernel
 def _be32(data: U8, at: int) -> np.int64:
+    """Return a signed big-endian int32."""
     value: np.int64 = _be(data, at, 4)
     return np.int64(value - (1 << 32)) if value >= (1 << 31) else value
 
 
 @brief_kernel
 def _count(data: U8) -> tuple[int, int, int]:
+    """Return the number of complete batches, a status such as `_OK`, and the position at which counting has stopped.
+
+    A batch begins with its offset (8 bytes), the length of all that follows (4), a leader epoch (4) and the format version (1).
+    """
     at, count, total = 0, 0, len(data)
     while at + 17 <= total:
         length = _be32(data, at + 8)
@@ -156,6 +168,7 @@ def _skip_varint(data: U8, at: int, end: int) -> int:
 
 @kernel
 def _control_type(data: U8, at: int, end: int) -> np.int64:
+    """Return the type of the control record at a position, such as `ABORT`. A truncated record gets an unknown type."""
     # A control record's key is int16 version, int16 type; before it: length, attributes, two deltas, the key's length.
     at = _skip_varint(data, at, end) + 1
     for _ in range(3):
@@ -168,6 +181,7 @@ def _control_type(data: U8, at: int, end: int) -> np.int64:
 
 @brief_kernel
 def _read(data: U8, out: I64) -> None:
+    """Fill ``out``, int64[fields, batches], with the fields of `BatchHeaders` in their order."""
     at = 0
     for i in range(out.shape[1]):
         end = at + 12 + _be32(data, at + 8)
@@ -235,6 +249,7 @@ def inflate(raw: bytes, headers: BatchHeaders, chosen: I64) -> tuple[U8, I64]:
 
 
 def _append(out: U8, at: int, payload: memoryview, codec: int) -> tuple[U8, int]:
+    """Decompress a payload into ``out`` from ``at`` on. Return the buffer, which may be a larger copy, and its new end."""
     if codec >= len(CODECS):
         raise CorruptRecordBatchError(f"has the unknown codec {codec}")
     into = _INTO[CODECS[codec]]
@@ -409,7 +424,13 @@ def _parse(
     first_offset: int,
     columns: I64,
 ) -> tuple[int, int]:
-    """Fill ``columns`` record by record; return the number of kept records, and the malformed batch (−1: none)."""
+    """Locate the records of the decompressed batches. Return how many are kept, and the first malformed batch or −1.
+
+    Batch i lies between ``bounds[i]`` and ``bounds[i + 1]``, and has ``counts[i]`` records. ``fixed_timestamp[i]`` is the
+    broker's time for all of them, or −1 if each has its own. Records before ``first_offset`` are dropped. ``columns`` is int64[7,
+    records], and gets the offset, the timestamp, the start and length of the key and of the value, and the start of the header
+    section.
+    """
     row = 0
     for i in range(len(counts)):
         at, batch_end = bounds[i], bounds[i + 1]
@@ -551,7 +572,7 @@ def _find(buffer: U8, at: int, name: U8) -> tuple[int, int]:
 
 @kernel
 def _find_all(buffer: U8, header_start: I64, name: U8, start: I64, length: I64) -> bool:
-    """Fill ``start`` and ``length``; return False at once if no record has headers."""
+    """Write the span of each record's header with this name to ``start`` and ``length``. Return False if none has any headers."""
     n = len(start)
     first = 0
     # A record without headers has the count 0 there, in one byte.
@@ -567,6 +588,7 @@ def _find_all(buffer: U8, header_start: I64, name: U8, start: I64, length: I64) 
 
 @kernel
 def _decimal(buffer: U8, at: int, length: int) -> tuple[np.int64, bool]:
+    """Return the int64 in a decimal text, and whether the text is valid."""
     end = at + length
     negative = length > 0 and buffer[at] == 0x2D
     if negative:
@@ -586,6 +608,7 @@ def _decimal(buffer: U8, at: int, length: int) -> tuple[np.int64, bool]:
 
 @kernel
 def _decimals(buffer: U8, value_length: I64, header_start: I64, name: U8, values: I64, valid: np.ndarray) -> None:
+    """Parse the header with this name into ``values`` and ``valid``, for each record whose value is null."""
     for row in range(len(value_length)):
         if value_length[row] < 0:
             start, length = _find(buffer, header_start[row], name)

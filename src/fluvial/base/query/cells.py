@@ -1,8 +1,11 @@
-"""Rows as Cassandra sends them — per cell an int32 length and the bytes — as Arrow columns.
+"""Decodes the rows that Cassandra sends into Arrow columns, for all readers of result tables.
 
-Numbers, times, dates, booleans, texts and blobs are parsed by one compiled loop, without a Python object per cell; all
-other types by the driver. A SELECT returns its pages unparsed; routing, retries, paging and timeouts are the driver's
-own. tests/contract/test_query_internals.py verifies what this relies on.
+The driver would create a Python object for each cell. So `execute_raw` sends a SELECT whose pages stay unparsed, and `decoded`
+converts these pages. In a page, each cell is an int32 length, which is negative for null, and that many bytes. One kernel parses
+numbers, times, dates, booleans, texts and blobs. Most lists of numbers and decimals are converted with NumPy, and all else by the
+driver.
+
+Routing, retries, paging and timeouts are the driver's own. tests/contract/test_query_internals.py verifies what this relies on.
 """
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
@@ -142,6 +145,7 @@ def _require_same(page: RawPage, columns: Sequence[tuple[str, str]]) -> None:
 
 
 def _fixed(kind: str, values: I64, valid: Mask) -> pa.Array:
+    """Return the Arrow array of a type with a fixed width. ``values`` has the bits of each cell as a signed integer."""
     n = len(values)
     nulls = n - int(valid.sum())
     data: NDArray[Any]
@@ -225,13 +229,18 @@ def _print_decimal(number: Decimal | None) -> str | None:
 
 @LazyKernel
 def _split_cells(body: U8, rows, widths, slots, fixed, valid, start, length):
-    """Return the end of the last row, or −1 if a cell has a wrong length or exceeds the body."""
+    """Distribute the cells of all rows to their columns. Return the end of the last row.
+
+    The result is −1 if a cell has a wrong length or exceeds the body. ``widths`` has the bytes of each column's cells, or 0 if
+    they vary. Cells of a fixed width go into ``fixed`` as integers, and are marked in ``valid``. The others get a span in
+    ``start`` and ``length``. These four arrays are [columns, rows], and ``slots`` has each column's index in its pair of them.
+    """
     at = 0
     for i in range(rows):
         for c in range(len(widths)):
             if at + 4 > len(body):
                 return -1
-            n = (body[at] ^ 128) - 128
+            n = (body[at] ^ 128) - 128  # the first byte has the sign
             n = ((n << 8 | body[at + 1]) << 8 | body[at + 2]) << 8 | body[at + 3]
             at += 4
             if at + n > len(body):

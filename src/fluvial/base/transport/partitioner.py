@@ -1,6 +1,8 @@
 """Kafka's partitioner for columns of keys, like Java's DefaultPartitioner and librdkafka's ``murmur2_random``.
 
-Source: org.apache.kafka.common.utils.Utils.murmur2 and BuiltInPartitioner.partitionForKey.
+It tells which partition Kafka's producers choose for a record key. Routers choose the task of a record with it, and imports and
+resizes find the partition that has the rows of a key. Source: org.apache.kafka.common.utils.Utils.murmur2 and
+BuiltInPartitioner.partitionForKey.
 """
 
 import numpy as np
@@ -61,6 +63,7 @@ def murmur2_at(buffer: U8, at: int, n: int) -> np.uint64:
 
 @kernel
 def _hashes(buffer: U8, start: I64, length: I64, out: I64) -> None:
+    """Write the hash of each key to ``out``. Null keys, which have a negative length, are skipped."""
     for row in range(len(start)):
         if length[row] >= 0:
             out[row] = np.int32(murmur2_at(buffer, start[row], length[row]))

@@ -1,7 +1,24 @@
-"""Decode Avro data into columns: an interpreter that runs a compiled program on the bytes of each row.
+"""Decodes Avro data into columns: an interpreter that runs a program on the bytes of each row.
 
-A program consists of instructions of four int64 (operation, a, b, c), followed by tables. All writer schemas of a decoder share
-one array, which `fluvial.base.formats.avro.decoder` generates. Nothing here allocates memory per row or trusts a length.
+With an interpreter, numba compiles one loop that serves all schemas. `decode_program` translates each writer schema into a
+program, and the `Decoder` calls `decode` with one array that has the programs for all of them. Nothing here allocates memory per
+row or trusts a length.
+
+An instruction is four int64: an operation and the operands a, b and c. Tables of numbers lie between the instructions. An
+operation that yields a value writes it to the column with the "slot" a, which is its number among the `Columns` of its kind.
+Strings are not copied: a "span" is a start and a length in the input, and the length −1 means null. Enum symbols and default
+strings are spans of the "constants", a buffer that belongs to the program.
+
+    LONG, BOOLEAN, DOUBLE, FLOAT   read a value. X_AS_Y converts it; for DOUBLE_AS_LONG, b is its size in bytes
+    SPAN, FIXED                    read bytes. SPAN checks that they are UTF-8 unless b is 0, and FIXED takes b bytes
+    ENUM                           read an index below c. The table at b has the span of each symbol in the constants
+    NULL_…, CONST_…                write null, or the default b. CONST_SPAN has the start b and the length c
+    ITEM_…                         like the operation without this prefix, but append the value to the row's list
+    OPTION                         read the branch of a nullable value, and jump to b if it is a, the index of null
+    UNION                          read a branch below a, and jump to where the table at b says
+    LOOP, NEXT                     begin an array or map, and begin its next item of at least b bytes. At the end, jump to a
+    SKIP, SKIP_…                   pass over a bytes, or over a value that the reader does not need
+    JUMP, FAIL, END                jump to a; reject the row with the error code a; finish the row
 """
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
@@ -12,6 +29,7 @@ import numpy as np
 from fluvial.base.compiling import allocating, inlined, kernel, load_word, non_negative
 from fluvial.base.formats.columnar.records import F64, I64, U8, Mask
 
+# The numbers in one instruction, and the deepest nesting of arrays and maps.
 WIDTH = 4
 MAX_LOOPS = 16
 
@@ -51,6 +69,7 @@ MAX_LOOPS = 16
     DOUBLE_AS_LONG,
 ) = range(33)
 
+# The error codes of rows. `decode_program.describe_error` has their messages.
 (
     OK,
     TRUNCATED,
@@ -69,6 +88,7 @@ MAX_LOOPS = 16
 ) = range(14)
 
 NO_VALUE, NO_MAGIC, TOO_SHORT = -1, -2, -3
+# The size of Confluent's frame before each value: a 0 byte and the schema id.
 FRAME = 5
 _HIGH_BITS = np.uint64(0x8080808080808080)
 
@@ -172,9 +192,10 @@ def _is_utf8(buffer, at, end):
 
 
 class Columns(NamedTuple):
-    """The output: columns [slot, n], offsets of lists [slot, n + 1], items of lists [slot, room].
+    """The output of `decode`, for n rows. The first index of each array of values is the slot.
 
-    ``error[row]`` gets the error code, ``error_at[row]`` the instruction.
+    Numbers and spans are [slots, n], the offsets of lists [slots, n + 1], and their items [slots, room]. ``error`` has the error
+    code of each row, and ``error_at`` the position of the instruction that has failed.
     """
 
     longs: I64
@@ -213,11 +234,15 @@ def new_columns(n: int, *, longs: int, doubles: int, spans: int, strings: int, d
 
 @kernel
 def decode(buffer, start, length, entry, code, constants_at, extra_items, loops_scratch, first, out):
-    """Decode the rows from ``first`` on; return n, or the first row whose list items might not fit.
+    """Decode the rows from ``first`` on into ``out``. Return the number of all rows, or the first row that is not decoded.
 
-    ``entry[row]`` is the start of the row's program (−1: leave the row empty), ``start``/``length`` its Avro datum without
-    frame. ``constants_at[slot]`` is the start of the constants in the buffer of span column ``slot`` (then of string list
-    ``slot − spans``). ``loops_scratch`` is int64[2, MAX_LOOPS].
+    It stops at a row whose list items might not fit. The caller then enlarges ``out``, and calls it again. A row that fails gets
+    an error code and blank values, and the next row follows.
+
+    ``start`` and ``length`` locate each row's Avro data in ``buffer``, without the frame. ``entry`` has the position in ``code``
+    of each row's program, or −1 to leave the row blank. ``constants_at`` says where the constants begin in the buffer of each
+    span column, and then of each column of string lists. ``extra_items`` is the most items that a default can add to a list.
+    ``loops_scratch`` is int64[2, MAX_LOOPS], for the remaining items and the end of the current block of each open array or map.
     """
     longs, long_valid, doubles, double_valid = out.longs, out.long_valid, out.doubles, out.double_valid
     span_start, span_length = out.span_start, out.span_length
@@ -240,7 +265,7 @@ def decode(buffer, start, length, entry, code, constants_at, extra_items, loops_
             if used + length[row] + extra_items > double_items.shape[1]:
                 return row
             double_offsets[s, row + 1] = used
-        pc = entry[row]
+        pc = entry[row]  # the program counter
         at = start[row]
         end = at + length[row]
         loops = -1
@@ -279,6 +304,7 @@ def decode(buffer, start, length, entry, code, constants_at, extra_items, loops_
                 doubles[a, row] = _double(buffer, at)
                 at += 8
             elif op == OPTION:
+                # The usual case: the branch that is not null, whose zigzag form is one byte.
                 if at < end and buffer[np.uint64(at)] == 2 - 2 * a:
                     at += 1
                     pc += WIDTH
@@ -343,7 +369,7 @@ def decode(buffer, start, length, entry, code, constants_at, extra_items, loops_
                     if at < 0:
                         failed = -at
                         break
-                    if value < 0:
+                    if value < 0:  # a negative count is followed by the size of its block in bytes
                         value = -value
                         size, at = _varint(buffer, at, end)
                         if at < 0:
@@ -484,7 +510,7 @@ def decode(buffer, start, length, entry, code, constants_at, extra_items, loops_
                 string_start[a, k] = constants_at[n_spans + a] + code[pc + 2]
                 string_length[a, k] = code[pc + 3]
                 string_offsets[a, row + 1] = k + 1
-            else:
+            else:  # FAIL
                 failed = a
                 break
             pc += WIDTH

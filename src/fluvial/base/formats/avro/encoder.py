@@ -1,8 +1,12 @@
-"""Encode columns as Avro records in Confluent's wire format, without a Python object per row.
+"""Encodes columns as Avro records in Confluent's wire format, without a Python object per row.
 
-Compiled functions compute the size of each row, then write column by column at the cursors of the rows. ``null`` is the
-index of null in the field's union (0 or 1), −1 for a field that can't be null. ``cursor[row]`` is the position of the row's
-next byte in ``out``; every function that writes advances it.
+Producers use an `Encoder` for the records of tables, and workers for those of result topics. It makes two passes over the
+columns. First, a ``size_…`` kernel for each column adds its bytes to the ``size`` of each row, which gives the rows their places
+in one buffer, ``out``. Then a ``put_…`` kernel for each column writes its values in the rows from ``first`` up to ``last``.
+``cursor[row]`` is the position of the row's next byte, and each of these kernels advances it.
+
+``null`` is the index of null in the field's union (0 or 1), or −1 for a field that can't be null. A null number is false in
+``valid``, and a null string has a negative length. A "word" is a value of a fixed size, such as a double.
 """
 
 from collections.abc import Mapping
@@ -34,12 +38,14 @@ from fluvial.errors import SchemaError
 
 @inlined
 def _width(value):
+    """Return the number of bytes of a zigzag varint."""
     rest = np.uint64((value << 1) ^ (value >> 63))
     return (70 - leading_zeros(rest | np.uint64(1))) // 7
 
 
 @inlined
 def _put(out, at, value):
+    """Write a zigzag varint, and return the position after it."""
     rest = np.uint64((value << 1) ^ (value >> 63))
     while rest >= np.uint64(128):
         out[non_negative(at)] = np.uint8(rest | np.uint64(128))
@@ -89,7 +95,7 @@ def size_spans(length: I64, null: int, size: I64) -> None:
 
 @kernel
 def size_string_lists(offsets: I64, length: I64, size: I64) -> None:
-    """Add the widths of a column of string lists, each one block and the end of blocks."""
+    """Add the widths of a column of string lists. Avro stores a list as its count, its items, and a final 0."""
     for row in range(len(offsets) - 1):
         count = offsets[row + 1] - offsets[row]
         width = 1
@@ -151,7 +157,7 @@ def put_words(out: U8, cursor: I64, first: int, last: int, words: U8, width: int
 def put_spans(
     out: U8, cursor: I64, first: int, last: int, buffer: U8, start: I64, length: I64, null: int, prefixed: int
 ) -> None:
-    """Write a column of strings or bytes (``prefixed`` 1), or of fixed (0)."""
+    """Write a column of strings or bytes. ``prefixed`` is 1 to write each length too, and 0 for fixed or nested values."""
     for row in range(first, last):
         at = cursor[row]
         n = length[row]
@@ -341,6 +347,7 @@ def _nulls(column: Column) -> Mask | None:
 
 
 def _words(c: ColumnSpec, values: F64 | I64) -> U8:
+    """Return the bytes of some doubles, floats or booleans, as Avro stores them."""
     if c.item.kind == "double":
         return read_only(np.ascontiguousarray(values, "<f8").view(np.uint8))
     kind = {"float": "<f4", "boolean": "u1"}.get(c.item.kind, "<f8")
@@ -372,6 +379,7 @@ def _add_size(c: ColumnSpec, column: Column, size: I64) -> None:
 
 
 def _writer(c: ColumnSpec, column: Column) -> tuple[Any, tuple[Any, ...]]:
+    """Return the ``put_…`` kernel for a column, and the arguments that follow ``out``, ``cursor``, ``first`` and ``last``."""
     if isinstance(column, Longs) and c.item.kind != "boolean":
         return put_longs, (column.values, column.valid, c.null_index)
     if isinstance(column, _NUMBERS):

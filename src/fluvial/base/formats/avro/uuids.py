@@ -1,4 +1,8 @@
-"""UUIDs as they are stored: 36 characters, hexadecimal digits in groups of 8, 4, 4, 4 and 12."""
+"""Checks, normalizes and formats the values of ``UUID`` columns, for producers and for the decoding of tables.
+
+Records store a UUID as a text of 36 characters: hexadecimal digits in groups of 8, 4, 4, 4 and 12. Each public function runs one
+of the kernels at the end. In their results, the length −1 means null.
+"""
 
 import numpy as np
 
@@ -48,6 +52,7 @@ def _as_spans(characters: U8, is_valid: Mask) -> Spans:
 
 @brief_kernel
 def _check_uuids(buffer: U8, start: I64, length: I64, is_uuid: Mask) -> None:
+    """Set ``is_uuid`` where each byte of a text has the class, digit or dash, that its position requires."""
     for row in range(len(start)):
         differences = 1
         if length[row] == UUID_LENGTH:
@@ -69,6 +74,7 @@ def _lower_uuids(buffer: U8, start: I64, length: I64, characters: U8) -> None:
 
 @brief_kernel
 def _write_digits(numbers: U8, characters: U8) -> None:
+    """Write the hexadecimal digits of each UUID between the dashes that ``characters`` already has."""
     for row in range(len(characters) // UUID_LENGTH):
         for place in range(UUID_BYTES):
             byte = numbers[non_negative(row * UUID_BYTES + place)]

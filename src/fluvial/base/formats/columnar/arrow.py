@@ -1,4 +1,8 @@
-"""Arrow arrays and types of CQL values and of byte spans."""
+"""Builds Arrow arrays from CQL values and from `Spans`, and parses the keys that users give as text.
+
+Queries use it for the rows that they read from Cassandra, and archives for raw records. A `LazyKernel` only imports numba when
+that pays off, so that a small query need not wait for it.
+"""
 
 import sys
 from collections.abc import Callable, Sequence
@@ -132,7 +136,7 @@ def _without_frozen(cql_type: str) -> str:
 
 
 def spans_to_binary(spans: Spans, kind: pa.DataType | None = None) -> pa.Array:
-    """Copy spans into an Arrow ``spans_to_binary`` (or ``string``) array with a buffer of its own."""
+    """Copy spans into an Arrow array with a buffer of its own. Its type is ``kind``, by default ``binary``."""
     n = len(spans)
     offsets = np.zeros(n + 1, np.int32)
     data = np.empty(int(np.maximum(spans.length, 0).sum()), np.uint8)
@@ -145,6 +149,7 @@ def spans_to_binary(spans: Spans, kind: pa.DataType | None = None) -> pa.Array:
 
 @LazyKernel
 def _gather(buffer: U8, start: I64, length: I64, offsets: np.ndarray, data: U8) -> int:
+    """Copy the strings into ``data``, and write their ends to ``offsets``. Return the number of nulls (negative lengths)."""
     at, nulls = 0, 0
     for i in range(len(start)):
         n = length[i]

@@ -1,6 +1,7 @@
-"""Hashes of byte strings, without an object per event.
+"""Hashes byte strings, without an object per string.
 
-XXH64 (github.com/Cyan4973/xxHash, doc/xxhash_spec.md) is for spans; large blocks have a faster hash.
+`hash_spans` computes XXH64 (github.com/Cyan4973/xxHash, doc/xxhash_spec.md). Views derive the hashes of texts from it, and
+imports and audits compare events by it. `hash_blocks` is a faster hash for the large blocks of a checkpoint's arrays.
 """
 
 import numpy as np
@@ -26,6 +27,7 @@ def hash_spans(spans: Spans, seed: int = 0) -> NDArray[np.uint64]:
 
 @inlined
 def _left(x, bits):
+    """Rotate a uint64 to the left."""
     return (x << np.uint64(bits)) | (x >> np.uint64(64 - bits))
 
 
@@ -91,6 +93,7 @@ def hash_blocks(flat: NDArray[np.uint8], bounds: NDArray[np.int64], seed: int) -
 
 @allocating
 def _hash_blocks(flat, bounds, seed, out):
+    """Mix four words at a time into four independent states, which the processor computes in parallel, and then combine these."""
     for i in range(len(out)):
         begin, end = bounds[i], bounds[i + 1]
         words = flat[begin : begin + (end - begin) // 32 * 32].view(np.uint64)

@@ -1,7 +1,11 @@
-"""Compiled loops over record batches in Arrow's IPC format. `flat_rows` is their interface.
+"""Kernels that take and compare the rows of serialized Arrow batches. `flat_rows` calls them for the stores of views.
 
-A message is a marker, the size of its metadata, that metadata as a flatbuffer, and a body with the buffers of all columns.
-Arrow's files ``Message.fbs`` and ``Schema.fbs`` define the metadata. The functions share these arguments:
+`locate_buffers` runs first, and finds the buffers of each column. With its results, `read_integers` copies whole columns,
+`take_rows` builds a new batch from some rows, and `find_first_equal` groups equal rows.
+
+In Arrow's IPC format, a message is a marker, the size of its metadata, that metadata as a flatbuffer, and a body with the buffers
+of all columns. Arrow's files ``Message.fbs`` and ``Schema.fbs`` define the metadata, in which a "node" describes one column. A
+"place" is a position in the content. The functions share these arguments:
 
     content     uint8: consecutive messages, each of which has a batch with at least one row
     widths      int64[columns]: the bytes of each value, `BIT` or `TEXT`
@@ -54,6 +58,7 @@ def _read_checked(content: U8, at: int) -> int:
 
 @internal
 def _follow(content: U8, reference: int) -> int:
+    """Return the place to which a reference points. Flatbuffers store it as an int32 distance."""
     return reference + int(np.int32(_read_checked(content, reference)))
 
 
@@ -98,7 +103,7 @@ def _measure_values(width: int, rows: int) -> int:
 
 @allocating
 def locate_buffers(content: U8, widths: I64, bounds: I64, starts: I64) -> bool:
-    """Fill the bounds and starts. Return whether the content is exactly so many complete batches without compression."""
+    """Write ``bounds`` and ``starts``. Return whether the content has exactly that many batches, complete and uncompressed."""
     begin = bounds[0] = np.int64(0)
     for batch in range(len(bounds) - 1):
         row_count, nodes, buffers, body_size, body, is_compressed = _locate_metadata(content, begin)
@@ -200,7 +205,7 @@ def _pad(size: int) -> int:
 
 @internal
 def _copy_column(content: U8, column: I64, width: int, sources: I64, sizes: I64, target: U8) -> None:
-    """Write the buffers of a taken column into zeros."""
+    """Write the buffers of a taken column one after the other into ``target``, which must be filled with zeros."""
     has_nulls = sizes[_VALIDITY] > 0
     values = _pad(sizes[_VALIDITY])
     characters = values + _pad(sizes[_VALUES])
@@ -241,7 +246,10 @@ def _find_sources(bounds: I64, rows: I64, sources: I64) -> None:
 
 @allocating
 def take_rows(content: U8, widths: I64, bounds: I64, starts: I64, header: U8, rows: I64) -> tuple[U8, int]:
-    """Return a stream of a schema's message and a batch with some rows, and the size of their texts."""
+    """Return an IPC stream with one batch of some rows, and the size of their texts. ``header`` is the message of the schema.
+
+    It measures all columns first, so that the stream is allocated once, and then copies them one by one.
+    """
     sources = np.empty((len(rows), 2), np.int64)
     _find_sources(bounds, rows, sources)
     sizes = np.empty((len(widths), 3), np.int64)
@@ -289,7 +297,7 @@ def _is_nan(content: U8, start: int, width: int) -> bool:
 
 @inlined
 def _locate_value(content: U8, column: I64, width: int, is_float: bool, row: int) -> tuple[int, int]:
-    """Return the start and the size of a value."""
+    """Return the start and the size of a value. For null, NaN and booleans, the size is a negative code such as `_NULL`."""
     batch = np.int64(0)
     start = column[batch, _VALUES] + width * row
     size = width

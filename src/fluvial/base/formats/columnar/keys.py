@@ -1,4 +1,8 @@
-"""Keys as byte strings: integers as their decimal digits, and the key without fields as one empty string."""
+"""Builds the Kafka record keys of rows from their key columns, for producers, routers and workers.
+
+A string stays as it is, an integer becomes its decimal digits, and several fields are joined by ``|``. A key without fields is
+the empty string.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -15,7 +19,7 @@ _ZERO, _MINUS = b"0-"
 
 
 def key_spans(columns: Mapping[str, Column], key: Sequence[str]) -> list[Spans]:
-    """Return the key fields of rows; at least one column."""
+    """Return the text of each field of the key. A key without fields gives one column of empty strings."""
     if not key:
         return [repeat_text("", len(next(iter(columns.values()))))]
     return [as_key_text(columns[name]) for name in key]
@@ -28,7 +32,7 @@ def record_keys(columns: Mapping[str, Column], key: Sequence[str]) -> Spans:
 
 
 def as_key_text(column: Column) -> Spans:
-    """Return one key field of rows, a string or an integer."""
+    """Return a column of strings or integers as text. A null has the length −1."""
     if isinstance(column, Spans):
         return column
     assert isinstance(column, Longs)
@@ -40,7 +44,10 @@ def as_key_text(column: Column) -> Spans:
 
 @kernel
 def _format_integers(values: I64, digits: U8, start: I64, length: I64) -> None:
-    """Write each value so that it ends at the end of its `_DIGITS` bytes."""
+    """Write the decimal digits of each value into ``digits``, and their span into ``start`` and ``length``.
+
+    Each row has `_DIGITS` bytes. They are filled from the right, because division yields the last digit first.
+    """
     ten = np.uint64(10)
     for row in range(len(values)):
         end = position = (row + 1) * _DIGITS

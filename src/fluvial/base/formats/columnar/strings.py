@@ -1,4 +1,8 @@
-"""Copy columns of byte strings into new buffers, without an object per string."""
+"""Copies columns of byte strings into new buffers, without an object per string.
+
+`joined` builds record keys from several fields. `compact_strings` makes strings adjacent that are scattered over a larger buffer,
+such as a fetch, so that they can become the contents of a pack or an Arrow array. In `Spans`, a negative length means null.
+"""
 
 from collections.abc import Sequence
 
@@ -20,7 +24,7 @@ def one_buffer(columns: Sequence[Spans]) -> Sequence[Spans]:
 
 
 def joined(columns: Sequence[Spans], separator: bytes = b"|") -> Spans:
-    """Join the strings of each row with a separator."""
+    """Join the strings of each row with a separator. A null counts as empty, but a single column is returned unchanged."""
     if len(columns) == 1:
         return columns[0]
     columns = one_buffer(columns)
@@ -34,7 +38,7 @@ def joined(columns: Sequence[Spans], separator: bytes = b"|") -> Spans:
 
 
 def compact_strings(strings: Spans) -> Spans:
-    """Return a copy of strings in a buffer without any other bytes."""
+    """Return a copy of strings, in their order, in a buffer without any other bytes. Nulls stay null."""
     length = np.maximum(strings.length, 0)
     ends = np.cumsum(length)
     out = np.empty(int(ends[-1]) if len(ends) else 0, np.uint8)
@@ -45,6 +49,10 @@ def compact_strings(strings: Spans) -> Spans:
 
 @kernel
 def _join(b, start, length, separator, out):
+    """Write the strings of each row to ``out``, with separators between them, and row after row.
+
+    ``start`` and ``length`` are int64[columns, rows], and locate the strings in the buffer ``b``. No length may be negative.
+    """
     p = 0
     for i in range(start.shape[1]):
         for f in range(len(start)):
