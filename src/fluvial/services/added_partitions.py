@@ -1,8 +1,6 @@
 """Lets workers and sinks wait for `fluvial apply` when a topic gets more partitions, instead of exiting.
 
-`fluvial.services.deployed` uses it after an error, to tell such a change of the deployment from a real failure. A revision is a
-numbered state of the deployment record, which `fluvial apply` writes. A division is one way to divide keys among tasks; each
-resize makes a new one.
+`fluvial.services.deployed` uses it after an error, to tell such a change of the deployment from a real failure.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """Runs a worker or sink with the deployed declarations, and keeps it running across `fluvial apply`.
 
-A revision is a numbered state of the deployment record. The service follows a new revision in place if it can, and otherwise the
-process restarts. The process idles, and reports that it is not ready, while all tables and views are left out (which means that
-the service must not run them now), or while a topic with added partitions waits for `fluvial apply`.
+The service follows a new revision in place if it can, and otherwise the process restarts. The process idles, and reports that it
+is not ready, while all tables and views are "left out" (the service must not run them now), or while a topic with added
+partitions waits for `fluvial apply`.
 """
 
 import logging

@@ -1,8 +1,4 @@
-"""Runs the copiers of external topics: as the process ``fluvial copier``, and as a part of ``fluvial run``.
-
-An external topic belongs to another system. A copier reads that topic, its source, and writes the converted records to a topic of
-fluvial, the copy. Tables read the copy.
-"""
+"""Runs the copiers of external topics: as the process ``fluvial copier``, and as a part of ``fluvial run``."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence

@@ -1,8 +1,7 @@
 """The process ``fluvial feed``, which publishes the posts of a public stream to Kafka.
 
-A source is Bluesky, Mastodon, Wikimedia, or NDJSON from a file or command. This module creates the source, the missing topics and
-the validators, which check, pseudonymize and encode events. It then runs a `FeedConnector`. That connector stores a cursor, its
-position in the source, so that the next start continues there.
+A "source" here is Bluesky, Mastodon, Wikimedia, or NDJSON from a file or command. This module creates the source, the missing
+topics and the validators, which check, pseudonymize and encode events. It then runs a `FeedConnector`.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Lets gateways, APIs and copiers follow the declarations that `fluvial apply` stores.
 
-A background task watches the deployment record, whose numbered states are called revisions. The service passes two functions:
-`Choose` decides which stored declarations it may use, and `Switch` puts their catalog into effect.
+A background task watches the deployment record for new revisions. The service passes two functions: `Choose` decides which stored
+declarations it may use, and `Switch` puts their catalog into effect.
 """
 
 import asyncio

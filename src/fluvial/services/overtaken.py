@@ -1,7 +1,7 @@
 """Restarts a worker without the tables and views that cannot continue, so that the others still run.
 
-A table or view is overtaken if Kafka's retention has deleted records that it has not read. Other causes are a lost file of its
-state, too little memory, and a bad range: so many invalid records that their partition is paused.
+A table or view is "overtaken" if Kafka's retention has deleted records that it has not read. Other causes are a lost file of its
+state, too little memory, and a bad range.
 
 A live worker itself pauses and retries a failing view, or a topic with a bad range. A bounded run (``--until-caught-up``) must
 end, so it finishes the other tables and views, and then reports the error.

@@ -1,7 +1,7 @@
 """Fills the cache of compiled code for all services, by running their code on sample data.
 
-A kernel is a loop that numba compiles at its first call. Kernels do not depend on the names of fields, so one sample of each type
-is enough for any deployment.
+`fluvial init` uses it, because numba would otherwise compile each kernel at its first call. Kernels do not depend on the names of
+fields, so one sample of each type is enough for any deployment.
 """
 
 import json

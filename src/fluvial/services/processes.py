@@ -4,7 +4,7 @@ The supervisor starts the processes, forwards signals to them, and stops all if 
 health checks and metrics over a socket, so that one server can merge them. ``fluvial run --serve`` uses the supervisor too.
 
 The supervisor divides no work: each process is an ordinary member of the consumer groups, and restarts itself when a change of
-the deployment requires that. A bounded run is one with ``--until-caught-up``, whose processes end by themselves.
+the deployment requires that.
 """
 
 import asyncio

@@ -1,10 +1,7 @@
 """Lets running workers and sinks follow `fluvial apply`: in place for views and columns, and otherwise with a restart.
 
-`fluvial apply` records each change as a revision: a numbered state of the deployment record. `Reloader` waits for the next
-revision, and passes it to the `Reload` functions of the service, or else asks for a restart.
-
-A table or view is left out if the service must not run it now, for example during a part of its rebuild. A step is a table or
-view that a worker runs.
+`Reloader` waits for the next revision, and passes it to the `Reload` functions of the service, or else asks for a restart. A
+table or view is "left out" if the service must not run it now, for example during a part of its rebuild.
 """
 
 import asyncio

@@ -1,11 +1,10 @@
 """The process ``fluvial sink``, which writes the result topics of views, and the alerts, to Cassandra.
 
 This module describes each topic for `fluvial.sinks.app.Sink` (its table, decoder and dead letters), connects to Cassandra, and
-replaces these descriptions at each revision, a new state of the deployment that `fluvial apply` records.
+replaces these descriptions at each revision.
 
-A rebuilt view publishes its rows with a higher generation, so that they replace the old rows. Its topic is held while its
-Cassandra table must not get the new rows yet: the sink then skips the topic, or writes only the old generation and commits no
-offsets. The stores are Kafka and Cassandra, which a sink checks for lost data.
+While the topic of a rebuilt view is held, the sink skips it, or writes only the old generation and commits no offsets. The
+"stores" here are Kafka and Cassandra, which a sink checks for lost data.
 """
 
 import asyncio

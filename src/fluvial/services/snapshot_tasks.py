@@ -1,8 +1,7 @@
-"""A worker's background task for snapshots: states of all tables and views that a user can restore.
+"""A worker's background task for the snapshots of the deployment.
 
 The task takes a snapshot when one is due, usually daily, and reports the metric of the last backup. It also tends the snapshots:
-it removes the old ones, and repairs the links of the others. A link is a record in the checkpoint topic that keeps the files of a
-snapshot from being deleted.
+it removes the old ones, and repairs the links of the others.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Tells a gateway which events no table would store, so that it refuses them instead of acknowledging them.
 
-These are the events of tables that `fluvial apply` has removed, and events before a table's horizon: the time before which its
-events have expired. `TableWatch` polls Kafka for both, and updates the gateway's `IngestService`.
+These are the events of tables that `fluvial apply` has removed, and events before a table's horizon. `TableWatch` polls Kafka for
+both, and updates the gateway's `IngestService`.
 """
 
 import asyncio

@@ -1,10 +1,7 @@
-"""``fluvial run``: worker, sink and copiers (which convert external topics) in one process.
+"""``fluvial run``: worker, sink and copiers in one process.
 
 `run_together` runs until a signal. `run_until_caught_up` is a bounded run, which ends when all records are processed. It waits
-for the copiers, then for the worker until no view has work left, and then for the sink.
-
-Lag here is consumer lag: the number of unread records. A gap is a range of records that Kafka has deleted unread. A bad range is
-a run of so many invalid records that their partition is paused.
+for the copiers, then for the worker until no view has work left, and then for the sink. "Lag" here is consumer lag.
 """
 
 import asyncio

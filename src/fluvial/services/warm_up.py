@@ -1,7 +1,7 @@
 """Warms up a worker: processes some generated records of every topic before the worker joins its group.
 
-Kernels are loops that numba compiles at their first call, which takes a minute without a cache. During a rebalance, the worker
-would seem to be stuck with its partitions for that time. `compile_all` uses the same samples to fill the cache in advance.
+numba compiles kernels at their first call, which takes a minute without a cache. During a rebalance, the worker would seem to be
+stuck with its partitions for that time. `compile_all` uses the same samples to fill the cache in advance.
 """
 
 import dataclasses

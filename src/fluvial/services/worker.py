@@ -1,8 +1,7 @@
 """The process ``fluvial worker``, which stores tables and computes views.
 
 This module checks the deployment, and assembles a `Worker` from decoders, encoders, checkpoint storage and background tasks. Its
-`StageFactory` creates a stage for each assigned partition, which runs the tables and views there. `reload_worker` replaces these
-parts at a revision, a new state of the deployment that `fluvial apply` records.
+`StageFactory` creates a stage for each assigned partition. `reload_worker` replaces these parts at a revision.
 
 ``faust -A fluvial.stream_apps worker`` runs the app that `worker_app` returns.
 """

@@ -1,8 +1,7 @@
 """Finds out from Kafka's offsets how up to date views and external tables are, and waits for them.
 
-A view is complete through a time if Cassandra has the results of all events that Kafka had acknowledged by then; otherwise it is
-stale. Each observation reads the positions of copiers, routers, workers and sinks, and passes them to a tracker for each view. A
-bad range is a run of so many invalid records that their partition is paused.
+A view that is not complete through a given time is "stale". Each observation reads the positions of copiers, routers, workers and
+sinks, and passes them to a tracker for each view.
 
 A table is read from its own topic, so it can only be behind if it is external: its topic is then a copy that a copier writes. A
 table goes by its `raw_name` here, because a view may have the same name.

@@ -1,4 +1,4 @@
-"""Starts a sandbox: the child process in which DuckDB runs the SQL statements of users, with a memory limit.
+"""Starts the process of a sandbox, with a memory limit.
 
 `fluvial.serving.sql.sandbox` talks to that process. This module imports little, so that a command can start the process before it
 loads its own libraries.

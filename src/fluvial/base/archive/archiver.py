@@ -2,8 +2,7 @@
 
 It has one `PartitionWriter` for each partition, and decides when a file is finished. Several archivers can share a topic, each
 with its own range of partitions. It leaves out erased records, and the outdated ones: replaced rows of result topics that an
-erasure has listed. A gap is a range of offsets that Kafka has deleted before they were archived. It stops the archiver unless the
-user accepts it with ``--from-available``.
+erasure has listed. A gap stops the archiver unless the user accepts it with ``--from-available``.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A local or mounted directory with the operations of an object store."""
+"""A local or mounted directory with the operations of an object store, for a storage or a backup at a path."""
 
 import os
 import shutil

@@ -5,7 +5,7 @@ as columns: ``topic=T/partition=N/log_date=YYYY-MM-DD/…``. An archive that was
 without them.
 
 A local folder (`local`) and object stores (`objects`) implement the interface. A writer gets a hidden file from `begin`, fills
-it, and makes it visible with `publish`. A gap is a range of offsets that Kafka had deleted before they were archived.
+it, and makes it visible with `publish`.
 """
 
 import os

@@ -1,8 +1,7 @@
 """Refuses generations whose rows ScyllaDB would reject.
 
-The version of a row, made of its generation and its offset, is stored as its write timestamp. Read as microseconds, each
-generation adds 204 days. By default, ScyllaDB rejects a timestamp that is more than three days ahead. In 2027, that begins at
-about generation 102. Cassandra has no such limit.
+The version of a row is stored as its write timestamp. Read as microseconds, each generation adds 204 days. By default, ScyllaDB
+rejects a timestamp that is more than three days ahead. In 2027, that begins at about generation 102. Cassandra has no such limit.
 """
 
 from fluvial.base.cassandra import DRIVER_ERRORS, CassandraError, connected

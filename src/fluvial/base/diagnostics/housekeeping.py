@@ -1,8 +1,8 @@
 """Housekeeping is repeated background work. Its failure is logged and remembered, and never ends a service.
 
-A task is one such piece of work, and an attempt is one run of it. Its subjects are the views, tables or topics that it works for.
-It puts the work for each into `isolated`, so that a failure only affects that subject. Services report the failures that last
-in their metrics and commits.
+A "task" here is one such piece of work, and an "attempt" is one run of it. Its "subjects" are the views, tables or topics that it
+works for. It puts the work for each into `isolated`, so that a failure only affects that subject. Services report the failures
+that last in their metrics and commits.
 """
 
 import logging

@@ -1,10 +1,6 @@
-"""How the keys of tables and views are divided among tasks.
+"""Names the task topics and the shuffle topic of each division, and defines the schema of packs.
 
-A task is a share of the keys, which one worker process computes. A division is one choice of the number of tasks. In division 0,
-each partition of a table's own topic is a task. In later divisions, a router copies the table's records into a task topic, which
-has one partition for each task. It bundles them into packs: Kafka records that each hold many records of the table. Views
-repartition their rows through a shuffle topic, of which each division has its own. This module names these topics, and has the
-schema of packs.
+Division 0 has no task topics, because each partition of a table's own topic is a task there.
 """
 
 import re
@@ -12,7 +8,7 @@ import zlib
 from dataclasses import dataclass
 from typing import Any
 
-# The *slot* of a routed record is the offset of its pack, followed by this many bits for its index in the pack.
+# The "slot" of a routed record is the offset of its pack, followed by this many bits for its index in the pack.
 SLOT_BITS = 12
 MAX_PACK_RECORDS = 1 << SLOT_BITS
 # The group of a router has this between the workers' group and the task topic.

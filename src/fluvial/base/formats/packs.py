@@ -1,10 +1,10 @@
-"""Encodes and opens *packs*: the records of a task topic, each of which holds many unchanged records of a table.
+"""Encodes and opens packs: the records of a task topic, each of which holds many unchanged records of a table.
 
-A router reads the table's own topic, the origin, and sends each task its records in packs. The task's worker opens them. A pack
-has an array of entries, with the offset, timestamp, partition and sizes of each record, and its contents: the keys, values and
-headers of these records, one after the other. One entry may also stand for a whole record batch of the origin.
+A router encodes them, and the task's worker opens them. A pack has an array of "entries", with the offset, timestamp, partition
+and sizes of each record, and its "contents": the keys, values and headers of these records, one after the other. One entry may
+also stand for a whole record batch of the origin.
 
-For a worker, a pack is one event with one offset. Each record in it has a *slot*: that offset, followed by its index in the pack.
+For a worker, a pack is one event with one offset. Each record in it has a "slot": that offset, followed by its index in the pack.
 """
 
 import io
@@ -150,6 +150,7 @@ def _read_pack(value: bytes) -> Pack:
 
 
 def _open_stored_packs(stored_packs: Mapping[int, Pack]) -> PackedRecords:
+    """Return the records of all packs in one buffer, with their slots as offsets."""
     entries = np.frombuffer(b"".join(pack.entries.view(np.uint8).data for pack in stored_packs.values()), ENTRY)
     contents = np.concatenate([*(pack.contents for pack in stored_packs.values()), np.zeros(1, np.uint8)])
     bounds = np.cumsum([0, *(len(pack.entries) for pack in stored_packs.values())])
@@ -256,6 +257,7 @@ def copy_records(records: RecordColumns, partitions: I64 | int, max_bytes: int) 
 
 
 def _list_entries(records: RecordColumns, partitions: I64 | int) -> np.ndarray:
+    """Return an `ENTRY` for each record. ``partitions`` are those that the records have in the origin."""
     entries = np.empty(len(records), ENTRY)
     entries["offset"] = records.offset
     entries["timestamp"] = records.timestamp

@@ -1,7 +1,7 @@
 """The version of a row: of two rows with the same primary key, the one with the higher version counts.
 
-The high bits are the row's generation, and the low bits are the offset of the record that caused it. The version is the row's
-write timestamp in Cassandra, so rows may be written in any order and any number of times.
+The high bits are the generation, and the low bits are the offset. The version is the row's write timestamp in Cassandra, so rows
+may be written in any order and any number of times.
 
     version_of(0, 900) < version_of(0, 901) < version_of(1, 0)
 """

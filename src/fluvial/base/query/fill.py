@@ -1,9 +1,9 @@
 """Gap filling: a row for every window of a range, also for those without events.
 
-A view with regular times, such as one row for each key and hour, has no row for a window without events. That is a gap.
-`FillingReader` reads the stored rows, and generates the missing ones. The catalogue of series, which has the first and the last
-hour of each key, limits its search for the neighbours of a gap. A filled row depends only on the stored rows next to its gap,
-never on the range of the query. So the last row before the range and the first one after it count too.
+A view with regular times, such as one row for each key and hour, has no row for a window without events. That is a "gap" here.
+`FillingReader` reads the stored rows, and generates the missing ones. The catalogue of series limits its search for the
+neighbours of a gap. A filled row depends only on the stored rows next to its gap, never on the range of the query. So the last
+row before the range and the first one after it count too.
 """
 
 from collections.abc import Callable, Iterator, Sequence

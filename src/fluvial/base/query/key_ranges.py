@@ -1,9 +1,8 @@
 """Ranges of a table's primary key, and how to divide them in the order of reading. No I/O.
 
 Cassandra aborts a read that meets too many tombstones, and `table_reader` then continues in narrower ranges. Cassandra seeks to
-such a range, so it meets no tombstones outside of it. A token is the hash by which partitions are ordered, and a slice is a range
-of clustering values within partitions. With the clustering columns (a, b), the rest of a table after the row with token 7, a = 1
-and b = 5 is three ranges:
+such a range, so it meets no tombstones outside of it. A "slice" is a range of clustering values within partitions. With the
+clustering columns (a, b), the rest of a table after the row with token 7, a = 1 and b = 5 is three ranges:
 
     token = 7, a = 1, b ≥ 6
     token = 7, a ≥ 2

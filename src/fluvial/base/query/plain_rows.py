@@ -1,4 +1,7 @@
-"""Converts rows that were read from Cassandra to the types that the same values have in Avro records."""
+"""Converts rows that were read from Cassandra to the types that the same values have in Avro records.
+
+`fluvial apply` uses it for stored alerts.
+"""
 
 import pyarrow as pa
 

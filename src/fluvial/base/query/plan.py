@@ -2,9 +2,7 @@
 
 There is no I/O here: `fluvial.base.query.reader` executes the statements.
 
-A query reads some keys of a Cassandra table in a range of times. The table has the rows of a view, or is a plain one, such as
-``alerts``. A bucket is a day, month or year in the partition key, so each key has one partition for each bucket. The catalogue of
-series is a table that lists the keys, with the first and the last hour of each.
+A query reads some keys of a Cassandra table in a range of times. The table is that of a view, or a plain one such as ``alerts``.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -2,8 +2,7 @@
 
 `views.queries` reads views. The rest of this module reads plain tables, such as ``alerts``.
 
-A bucket is a day or month in the partition key, so each key has one partition for each bucket. A query is open-ended if it asks
-for the newest rows of any age. The catalogue of series, which has the first and last hour of each key, then limits the buckets.
+A query is "open-ended" if it asks for the newest rows of any age. The catalogue of series then limits the buckets.
 """
 
 from collections.abc import Iterable, Iterator

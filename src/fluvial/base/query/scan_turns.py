@@ -1,9 +1,8 @@
 """Keeps half of the processors free of scans while lookups arrive. Otherwise all scans run at once.
 
-A scan is a query that reads many rows, and a lookup one that reads a few rows by key. A scan keeps about one processor busy: in
-this process, in the sandbox process that runs its SQL, or in Cassandra. When all are busy, a lookup waits for a processor in each
-process that it passes. A lower priority for scans would be simpler, but beside a busy worker they would starve while they hold
-the GIL.
+A "scan" here is a query that reads many rows. It keeps about one processor busy: in this process, in the sandbox process that
+runs its SQL, or in Cassandra. When all are busy, a lookup waits for a processor in each process that it passes. A lower priority
+for scans would be simpler, but beside a busy worker they would starve while they hold the GIL.
 """
 
 import math

@@ -1,8 +1,9 @@
 """Read ranges of a table in order, however many tombstones they have.
 
-Cassandra ends a page after a number of live rows, and aborts it after 100,000 tombstones. A range is first read with one SELECT.
-If that is aborted or times out, reading continues after the last row that has arrived, with smaller pages and in narrower ranges:
-first ranges of tokens (the hashes by which partitions are ordered), and then slices (ranges of clustering values in a partition).
+Queries, and commands that go through a view's rows, read Cassandra with a `KeyRangeReader`. Cassandra ends a page after a number
+of live rows, and aborts it after 100,000 tombstones. A range is first read with one SELECT. If that is aborted or times out,
+reading continues after the last row that has arrived, with smaller pages and in narrower ranges: first ranges of tokens, and then
+ranges of clustering values in a partition, called "slices".
 """
 
 import struct
@@ -97,6 +98,10 @@ class KeyRangeReader:
         return (row for page in self.read(key_range) for row in page.decode_rows())
 
     def _read_pending(self, pending: deque[KeyRange], future: Any) -> Iterator[RawPage]:
+        """Yield the pages of the ranges in order. After an abort, the unread parts of a range take its place in the queue.
+
+        ``future`` is the request for the first range, which has already been sent.
+        """
         selection = self._selection
         while pending:
             key_range = pending.popleft()

@@ -1,8 +1,7 @@
 """Finds the tables of a keyspace in Cassandra's schema, chooses a view by its resolution, and lists the series of a table.
 
-A table has the rows of a view, whose layout is in the table's comment, or is a plain one, such as ``alerts``. A series is the
-rows of one key. The catalogue of series is a table with the keys of the other tables, and the hours of their first and last rows.
-The sink writes it beside the rows. It names a key by its text form: its parts joined by commas.
+A table has the rows of a view, or is a plain one, such as ``alerts``. The catalogue of series names a key by its "text form": its
+parts joined by commas.
 """
 
 import heapq

@@ -1,7 +1,7 @@
 """Computes the windows of a view with regular times, such as one row for each hour, so that gaps can be filled.
 
-A step, or `TimeGrid`, is a length or a number of months, with an origin and possibly a time zone. A window begins at each time of
-the grid. All times are epoch ms. A local time is the reading of a zone's clock, counted as if that were UTC.
+A "step", or `TimeGrid`, is a length or a number of months, with an origin and possibly a time zone. A window begins at each time
+of the grid. All times are epoch ms. A local time is the reading of a zone's clock, counted as if that were UTC.
 """
 
 import re

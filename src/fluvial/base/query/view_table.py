@@ -1,8 +1,7 @@
 """Describes the Cassandra table of a view for queries. DuckDB is only loaded when values are converted.
 
-The layout says how the rows are stored. The hints say how they are read: by which time column, in which order and time zone. A
-cell is a value as Cassandra stores it, which may only approximate it, so several keys can share their cells. The name of a key is
-the form in which users give it, and is unique. The methods without a docstring are documented in `QueryTable`.
+The "hints" say how its rows are read: by which time column, in which order and time zone. Several keys can have the same cells,
+but each has a unique "name", the form in which users give it. The methods without a docstring are documented in `QueryTable`.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Converts the cells of many rows, as Cassandra stores them, to the values of a view's columns.
+"""Converts the cells of many rows to the values of a view's columns, for queries and SQL.
 
 Arrow does that for the usual types, several times as fast as DuckDB, which `read_values` uses for the others. Where a cell only
 approximates its value, the row's column `EXACT` has the value as a member of a JSON object. It is ``{}`` in most rows.

@@ -1,8 +1,8 @@
 """Writes the DuckDB expressions that turn a view's values into the cells of its primary key in Cassandra.
 
 Cassandra accepts neither nulls nor long values there. So a null becomes the least or greatest cell of its type, or ``(null)`` in
-a text of the view's key. Long texts and blobs are shortened, and -0.0 and NaN are normalized. Another column keeps the exact
-values.
+a text of the view's key. Long texts and blobs are shortened, and -0.0 and NaN are normalized. `results.rows` runs these
+expressions, and keeps the exact values in the column `EXACT`.
 """
 
 from fluvial.base.results.layout import FIRST_MS, LAST_MS, NULL_KEY, ViewLayout

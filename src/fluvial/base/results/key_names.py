@@ -1,8 +1,8 @@
 r"""Names the keys of a view, also if several keys have the same cells in Cassandra.
 
-A name is the form in which users give a key to a query. A cell is a value as Cassandra stores it, and only approximates some
-values. Null and the text ``(null)`` have the same cell, for example, and so do two times within one millisecond. Their rows are
-in one partition, and only the column `EXACT`, a JSON object with the true values, tells them apart.
+A "name" is the form in which users give a key to a query. A cell only approximates some values. Null and the text ``(null)`` have
+the same cell, for example, and so do two times within one millisecond. Their rows are in one partition, and only the column
+`EXACT`, a JSON object with the true values, tells them apart.
 
 The name of a part is its cell if that is exact, and otherwise the text of its value, with two exceptions. Null is named
 ``(null)``. A text that is too long for a cell is named by its shortened cell and ``(long)``, so that it fits into a URL. A text

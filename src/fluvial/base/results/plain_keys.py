@@ -1,4 +1,4 @@
-"""Converts the usual keys of a view to their cells, the values that Cassandra stores, in plain Python.
+"""Converts the usual keys of a view to their cells, in plain Python.
 
 It is a fast path for queries. For any unusual key, callers use `results.rows.store_keys`, which gives the same cells with DuckDB.
 """

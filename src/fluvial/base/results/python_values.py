@@ -1,4 +1,4 @@
-"""Converts columns to Python, whose times have a smaller range than DuckDB's."""
+"""Converts Arrow columns to Python values, for audits and users' tests. Python's times have a smaller range than DuckDB's."""
 
 from datetime import UTC, date, datetime
 from typing import Any

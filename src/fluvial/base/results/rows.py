@@ -3,8 +3,8 @@
     values ─ store_rows ─▶ cells ─ cells_to_fields ─▶ fields
     values ◀─ restore_rows ─ cells ◀─ fields_to_cells ─ fields
 
-*Values* are what DuckDB returns, in their `carrier_type`. *Cells* are the columns of the Cassandra table, in the `arrow_type` of
-their CQL types. *Fields* are the columns of the result topic's records.
+Workers convert values to the fields that they publish, and readers convert cells or fields back. Values are in their
+`carrier_type`, and cells in the `arrow_type` of their CQL types.
 
 Some values do not fit into their cells: microseconds, nulls in lists, and null or very long keys. The cell is then an
 approximation, and the row's column `EXACT` has the value in a JSON object. Arrow converts the usual columns, and DuckDB all

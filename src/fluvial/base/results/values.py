@@ -1,7 +1,7 @@
-"""Converts the cells of a view, as Cassandra stores them, to the values that readers return; and keys to and from their cells.
+"""Converts the cells of a view to the values that readers return, and keys to and from their cells.
 
-A cell may only approximate its value, which is then in the row's column `EXACT`. So several keys can share their cells. The name
-of a key is the unique form in which users give it: a tuple of values or texts, with ``(null)`` for null.
+A cell may only approximate its value, which is then in the row's column `EXACT`. So several keys can share their cells. The
+"name" of a key is the unique form in which users give it: a tuple of values or texts, with ``(null)`` for null.
 """
 
 from collections.abc import Sequence

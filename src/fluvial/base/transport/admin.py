@@ -1,7 +1,6 @@
 """Kafka's admin requests, about topics, offsets and groups, and a correction of how aiokafka commits offsets.
 
-Commands and services use `KafkaAdmin` for all such requests. A ``place`` is a pair of a topic and a partition. Faust is not
-imported, so that short commands start quickly.
+Commands and services use `KafkaAdmin` for all such requests. Faust is not imported, so that short commands start quickly.
 
 `correct_committed_offsets` corrects three behaviours of aiokafka, for one consumer:
 

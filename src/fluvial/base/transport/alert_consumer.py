@@ -1,7 +1,7 @@
 """The consumer of the notifier: it hands out single alerts, and commits each partition up to its first unfinished one.
 
-The notifier is the service that posts alerts to a webhook. Its deliveries end in any order, so a `FinishedPrefix` for each
-partition tracks the offset before which all alerts are finished.
+Deliveries to the webhook end in any order, so a `FinishedPrefix` for each partition tracks the offset before which all alerts are
+finished.
 """
 
 import asyncio

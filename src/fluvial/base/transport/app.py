@@ -1,7 +1,7 @@
 """`batch_app`: a Faust app whose agents receive whole record batches, with every option set for exact recovery.
 
-Workers and sinks are such apps. An agent is a Faust coroutine that processes the stream of a topic. To drain is to let the agents
-finish their current batches, hand over the state and commit, before a rebalance or a stop.
+Workers and sinks are such apps. An agent is a Faust coroutine that processes the stream of a topic. To "drain" is to let the
+agents finish their current batches, hand over the state and commit, before a rebalance or a stop.
 
     app = batch_app(
         "fluvial-worker", settings.kafka,

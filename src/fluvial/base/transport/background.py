@@ -1,8 +1,8 @@
 """Registers the background tasks of a worker or sink, so that their failures are logged instead of ending the service.
 
-A task runs at intervals (a timer), or soon after it is requested (a trigger). Faust stops an app whose timer fails, so each task
-runs in a guard: a `Housekeeping`, which catches, logs and remembers its errors. A task whose failure would make rows wrong calls
-``app.fail_stop`` itself.
+Such a "task" runs at intervals (a timer), or soon after it is requested (a trigger). Faust stops an app whose timer fails, so
+each task runs in a guard: a `Housekeeping`, which catches, logs and remembers its errors. A task whose failure would make rows
+wrong calls ``app.fail_stop`` itself.
 """
 
 import asyncio

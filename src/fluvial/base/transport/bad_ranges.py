@@ -1,7 +1,7 @@
-"""A *bad range* has so many invalid records that its partition is paused, until they are valid or an operator passes them.
+"""The description of a bad range, and the error that reports one.
 
-A few invalid records only become dead letters. Workers, sinks and copiers raise `BadRangeError` when the limit on dead letters is
-exceeded. An operator passes the range with `fluvial dead-letters discard --bad-range`, which lifts the limit for it.
+Workers, sinks and copiers raise `BadRangeError` when the limit on dead letters is exceeded. A user "passes" the range with
+`fluvial dead-letters discard --bad-range`, which lifts the limit for it.
 """
 
 from dataclasses import dataclass

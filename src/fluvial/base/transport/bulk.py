@@ -1,7 +1,7 @@
 """A publisher that runs no Python code for a record that Kafka acknowledges.
 
-The gateway uses it to save CPU time. A chunk is a group of records that were handed to the producer together, and they share one
-callback for their delivery reports.
+The gateway uses it to save CPU time. The records of a "chunk" are handed to the producer together, and share one callback for
+their delivery reports.
 
 With ``delivery.report.only.error``, confluent-kafka calls a record's callback only if the record fails. It has to keep the
 callback for as long as that can happen. So when the callback of a chunk is freed, all records that it has not been called for
@@ -20,7 +20,10 @@ from fluvial.base.transport.publisher import Publisher
 
 
 class BulkProducerThread(ProducerThread):
-    """Gets delivery reports only for records that fail."""
+    """Gets delivery reports only for records that fail.
+
+    `ProducerThread` explains the queue of jobs, and passes the chunks in ``_settled_chunks`` to the publisher.
+    """
 
     def __init__(self, options: ProducerOptions) -> None:
         super().__init__(options)

@@ -1,8 +1,7 @@
 """The lease that lets one command at a time change a deployment.
 
-The holder appends records with its name to the lease topic, each as a compare-and-set on the end of that topic. To fence a
-transactional id is to begin a new epoch of it, after which Kafka refuses the writes of earlier producers with that id. A
-successor is the command that takes the lease next. A holder takes these steps:
+The holder appends records with its name to the lease topic, each as a compare-and-set on the end of that topic. A "successor" is
+the command that takes the lease next. A holder takes these steps:
 
     acquire    wait until the lease is free, or its holder has been silent for ``kafka.session_seconds``. Then take it, and
                fence the transactional id that all commands share

@@ -1,8 +1,8 @@
 """Encodes and reads the notes that a service adds to the metadata of its committed offsets.
 
-Notes report the bad range (a run of invalid records) at which a partition is paused, the horizon of its table, and the background
-tasks that keep failing. Commits suit this because every service may commit, commands that show consumer lag read them anyway, and
-they outlast restarts and rebalances.
+Notes report the bad range at which a partition is paused, the horizon of its table, and the background tasks that keep failing.
+Commits suit this because every service may commit, commands that show consumer lag read them anyway, and they outlast restarts
+and rebalances.
 
 Notes follow all other metadata, as compressed JSON in Base85. The metadata before them may have the positions of a worker's
 views, which end in the same encoding. A reader of those positions takes the notes for surplus bytes after its compressed data,

@@ -1,16 +1,15 @@
 """Faust's transport ``kafka+batch://``: batch topics, explicit positions, exact acknowledgements, drains with a time limit.
 
-Workers and sinks read Kafka through it. The terms:
+Workers and sinks read Kafka through it. `Consumer` delivers fetched batches, and `AckOnResume` is the stream in which an agent
+gets and acknowledges them. ``self.app`` is an app from `transport.app.batch_app`.
 
-- A batch topic delivers all that one fetch returned for a partition as one message, a `FetchedBatch`.
-- A position is the next offset to read. The app may choose it, for example from a checkpoint, instead of the committed offset.
-- The finished prefix of a partition is the range of offsets before its first unacknowledged message. Only that is committed.
-- An agent holds a batch to acknowledge it later than at its request for the next one.
-- A drain precedes each rebalance and stop: agents finish their messages, the app hands over (stores) its state, and the offsets
+- A "batch topic" delivers all that one fetch returned for a partition as one message, a `FetchedBatch`.
+- A "position" is the next offset to read. The app may choose it, for example from a checkpoint, instead of the committed offset.
+- The "finished prefix" of a partition is the range of offsets before its first unacknowledged message. Only that is committed.
+- An agent "holds" a batch to acknowledge it later than at its request for the next one.
+- A "drain" precedes each rebalance and stop: agents finish their messages, the app hands over (stores) its state, and the offsets
   are committed.
 - ``app.fail_stop`` ends the service without any further commit.
-
-`Consumer` delivers fetched batches, `AckOnResume` is the stream in which an agent gets and acknowledges them.
 
 Group membership, heartbeats, the producer and per-event topics are the stock driver's. aiokafka runs in a
 thread of its own (`fluvial.base.transport.thread`). tests/contract/test_faust_internals.py verifies the private methods and
@@ -63,7 +62,13 @@ _SKIPPED = object()
 
 
 class Consumer(stock.Consumer):  # type: ignore[misc]
-    """The consumer of a worker or sink. It runs in the app's event loop."""
+    """The consumer of a worker or sink. It runs in the app's event loop.
+
+    In a rebalance, Faust calls `on_partitions_revoked`, which drains, then `on_partitions_assigned`, and then `perform_seek`,
+    which sets the positions. Between rebalances, `getmany` delivers batches, `ack` extends the finished prefixes, and
+    `force_commit` commits them. Faust's base class has ``_thread``, the `ConsumerThread`, and the last read and committed offset
+    of each partition. Setting ``_committed_offset`` to None forces the next commit.
+    """
 
     RebalanceListener = RebalanceListener
 

@@ -1,7 +1,7 @@
-"""Control topics: small topics in which processes record facts for one another, as values with text keys.
+"""Reads and writes control topics, whose facts are values with text keys.
 
-They hold the record of the deployment, the list of erased records, the marks of handled dead letters, the cursors of feeds,
-and the positions of copiers. Each has a topic of its own, because permissions and retention differ.
+They hold the record of the deployment, the list of erased records, the resolutions of dead letters, the cursors of feeds, and the
+positions of copiers. Each has a topic of its own, because permissions and retention differ.
 """
 
 from collections.abc import Callable, Iterator, Mapping

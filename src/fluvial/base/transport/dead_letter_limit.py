@@ -1,10 +1,9 @@
 """Limits the dead letters of a partition. If most records are bad, a schema, a declaration or a producer is at fault.
 
-Workers, sinks and copiers count each batch here before they process it. A bad record is one that would become a dead letter.
-Records that exceed the limit are a bad range, at which the partition pauses, until they are valid or an operator passes them
-(exempts them from the limit). A suspect batch is mostly bad but still within the limit: the reader then checks the following
-batches before it processes that one. The limit only decides when a batch is processed, never what becomes of it. So output stays
-a function of the log.
+Workers, sinks and copiers count each batch here before they process it. A record is "bad" if it would become a dead letter.
+Records that exceed the limit are a bad range, unless a user has "passed" them, which exempts them from the limit. A "suspect"
+batch is mostly bad but still within the limit: the reader then checks the following batches before it processes that one. The
+limit only decides when a batch is processed, never what becomes of it. So output stays a function of the log.
 """
 
 import sys

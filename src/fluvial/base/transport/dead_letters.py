@@ -1,7 +1,7 @@
 """Builds dead letters: records that could not be processed, kept unchanged with their origin and the error.
 
-A service publishes them to ``TOPIC.dead-letter``, from where a redrive can send them again. That topic also gets reports of the
-rows that a view leaves out, because an expression fails or the row is too large. Nothing here performs I/O.
+A service publishes them to ``TOPIC.dead-letter``. That topic also gets reports of the rows that a view leaves out, because an
+expression fails or the row is too large. Nothing here performs I/O.
 """
 
 import json

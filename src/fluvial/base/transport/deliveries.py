@@ -1,7 +1,8 @@
 """Tracks whether published records are acknowledged, have failed, or are still waiting. `Publisher` uses it.
 
-A delivery is all records of one call of `publish`. The publisher limits the records in flight, so it passes a large delivery to
-its producer in parts, called chunks. A record is settled once Kafka has acknowledged it or it has failed, and open until then.
+A "delivery" is all records of one call of `publish`. The publisher limits the records in flight, so it passes a large delivery to
+its producer in parts, called "chunks". A record is "settled" once Kafka has acknowledged it or it has failed, and "open" until
+then.
 """
 
 import asyncio

@@ -1,14 +1,8 @@
-"""The record of what `fluvial apply` has changed: which tables and views were rebuilt, in which generation, and from where.
+"""Defines, reads and stores the deployment record: which tables and views were rebuilt, in which generation, and from where.
 
-It is one JSON value in a compacted topic of the worker group. Services read it at their start and at each revision.
-Without it, everything has the generation ``worker.generation``. This module defines, reads and stores the record. The terms:
-
-- A rebuild computes a table or view again. Each has a generation, a number that lets its new rows replace older ones.
-- A revision is one state of the record, which running services follow and acknowledge in their commits.
-- A seed is a checkpoint that `fluvial apply` stores for a rebuild to start from.
-- A view is held while its rebuild runs and its Cassandra table still has the rows of the version that it replaces.
-- Frozen rows are the results of expired events, which cannot be computed again.
-- A resize changes the number of tasks. It stops the workers at a seal, a special record in each partition.
+It is one JSON value in a compacted topic of the worker group. Services read it at their start and at each revision. Without it,
+everything has the generation ``worker.generation``. A view is "held" while its rebuild runs and its Cassandra table still has the
+rows of the version that it replaces.
 """
 
 import json

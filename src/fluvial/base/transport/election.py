@@ -1,8 +1,7 @@
 """Elects the active one among several copiers of an external topic, and commits how far it has copied.
 
-A copier converts a topic that another system owns, the source, into a topic of fluvial. All copiers of a source join one consumer
-group, and the member that is assigned partition 0 is active. The election only keeps them from fencing each other all the time.
-Transactions make the copy exact, also while two believe that they are active.
+All copiers of a source join one consumer group, and the member that is assigned partition 0 is active. The election only keeps
+them from fencing each other all the time. Transactions make the copy exact, also while two believe that they are active.
 """
 
 import asyncio

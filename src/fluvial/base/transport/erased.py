@@ -1,14 +1,12 @@
 """The list of erased records, which Kafka still has: sinks, rebuilds, archives, live rows and redrives ignore them.
 
 Kafka cannot delete single records, so `fluvial erase` stores their offsets in a compacted topic, "the list". It never contains
-the erased ids. An entry is one JSON record of that topic. This module writes and reads three kinds:
+the erased ids. An "entry" is one JSON record of that topic. This module writes and reads three kinds:
 
 - The offsets of erased records in one partition.
 - Outdated records: records of a result topic that newer ones have replaced, and that an erasure hides too. They are too many for
   lists of offsets, so an entry has a bitmap for one block of offsets.
 - The announcement of a ``DELETE`` statement, by which an undo or a restore finds that statement.
-
-A mark is a record without a value that makes workers remove events from their tables and views.
 """
 
 import base64

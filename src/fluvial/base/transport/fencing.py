@@ -1,4 +1,4 @@
-"""Keeps a command from changing anything after it has lost its lease, the exclusive right to change a deployment.
+"""Keeps a command from changing anything after it has lost its lease.
 
 The lease belongs to the context of the command, which its tasks and `asyncio.to_thread` inherit. So the few functions through
 which all changes pass can check it, whichever step calls them. Services and commands that only read have no lease.

@@ -1,6 +1,7 @@
 """Record batches from aiokafka's fetcher: for batch topics, one `FetchedBatch` per fetched partition, no object per record.
 
-`FinishedPrefix` tracks which offsets of a partition may be committed.
+A "batch topic" is one that the app has chosen to read in this way. `FinishedPrefix` tracks which offsets of a partition may be
+committed.
 
 Only the consumer whose fetcher is passed to `enable_batches` is changed; every other aiokafka consumer of the process
 keeps the stock classes.

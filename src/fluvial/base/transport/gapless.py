@@ -1,6 +1,6 @@
 """A producer after whose first failed record no later one reaches that partition.
 
-A `Publisher` with ``gapless=True`` runs this thread, for records whose order matters. A chunk is the records that the publisher
+A `Publisher` with ``gapless=True`` runs this thread, for records whose order matters. A "chunk" is the records that the publisher
 hands over together.
 
 A broker accepts a batch only if its sequence number follows that of the producer's previous batch, and with
@@ -69,7 +69,11 @@ class _Topic:
 
 
 class GaplessProducerThread(ProducerThread):
-    """Stops at the first record that fails."""
+    """Stops at the first record that fails.
+
+    `ProducerThread` explains the thread and its jobs. Its `_produce` passes records to librdkafka, `_poll` collects their
+    delivery reports, and `_new_callback` counts one report for a given number of records.
+    """
 
     def __init__(self, options: ProducerOptions) -> None:
         super().__init__(options)
@@ -101,6 +105,7 @@ class GaplessProducerThread(ProducerThread):
                 self._client.poll(POLL_SECONDS)
 
     def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
+        """Send a chunk with few delivery reports. That requires choosing the partitions here, instead of in librdkafka."""
         name = chunk.delivery.topic
         while name not in self._topics or time.monotonic() > self._topics[name].expires_at:
             # A record comes before the lookup, so that librdkafka waits for the topic, or reports why it cannot be written.

@@ -1,8 +1,7 @@
-"""Missing offsets: records that were deleted before they were read, and where to resume.
+"""Finds gaps, and decides where a reader resumes after one.
 
-Retention may delete records before they are read, and a topic may be truncated or recreated. Then the app stops, and an
-operator decides whether to continue without them. Such missing offsets of one partition are a gap. The operator accepts one with
-the option ``--from-available``, each value of which is called a choice here.
+Retention may delete records before they are read, and a topic may be truncated or recreated. The app then stops, until a user
+accepts the gap with the option ``--from-available``. Each value of that option is called a "choice" here.
 """
 
 import asyncio

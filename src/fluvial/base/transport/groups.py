@@ -1,8 +1,7 @@
 """The progress of consumer groups: committed offsets, lag, and waiting until a group has consumed the current records.
 
 Commands use it to show the progress of services, and to wait for them. Besides offsets, services commit metadata: the revision
-(the numbered state) of the deployment record that they follow, and notes, such as the bad range of invalid records at which a
-partition is paused.
+that they follow, and notes, such as the bad range at which a partition is paused.
 
 `AdminClient.list_consumer_group_offsets` reads through a null pointer when the group's coordinator answers that it has
 moved or is loading (librdkafka issue 5040, also in 2.16): a broker that moves or starts would crash every process that

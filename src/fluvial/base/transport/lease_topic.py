@@ -1,4 +1,4 @@
-"""The topic that says which command has the lease: the exclusive right to change a deployment.
+"""The topic that says which command has the lease.
 
 Kafka has no conditional write. So each record names the offset that its writer expects, and only counts if it has got that
 offset. That is a compare-and-set: of all writers that have seen the same end of the topic, one succeeds.

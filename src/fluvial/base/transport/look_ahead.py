@@ -1,7 +1,7 @@
 """Reads ahead to find out whether a batch with many invalid records begins a bad range, before they become dead letters.
 
-A bad range has so many invalid records that the `DeadLetterLimit` pauses its partition. Without reading ahead, the first
-thousands of such a burst would become dead letters, and would need a redrive after the cause is corrected.
+Workers and copiers use it for batches that are still within their `DeadLetterLimit`. Without reading ahead, the first thousands
+of such a burst would become dead letters, and would need a redrive after the cause is corrected.
 """
 
 import asyncio

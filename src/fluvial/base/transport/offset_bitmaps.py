@@ -62,6 +62,7 @@ class OffsetBitmaps:
 
 
 def _compress(bits: Mask) -> bytes:
+    """Return the stored form of a block: its bits with the lowest first, without trailing zero bytes, compressed by zlib."""
     return zlib.compress(np.packbits(bits, bitorder="little").tobytes().rstrip(b"\0"))
 
 

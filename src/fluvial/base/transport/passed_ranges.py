@@ -1,8 +1,8 @@
 """Stores and reads the bad ranges that an operator has passed: their invalid records become dead letters, however many they are.
 
-A bad range has so many invalid records that its partition pauses. `fluvial dead-letters discard --bad-range` passes it, which
-ends the pause. Passed ranges are stored in the topic that lists erased records ("the list"), because that is the only control
-topic that workers, sinks and copiers may all read. They have no topic id, so readers of erased records ignore them.
+`fluvial dead-letters discard --bad-range` passes a range, which ends the pause of its partition. Passed ranges are stored in the
+topic that lists erased records ("the list"), because that is the only control topic that workers, sinks and copiers may all read.
+They have no topic id, so readers of erased records ignore them.
 """
 
 import logging

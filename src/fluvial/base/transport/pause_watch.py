@@ -1,7 +1,6 @@
 """Ends the wait of a command for a service that has paused a partition at a bad range. The wait could last for days.
 
-A bad range has so many invalid records that the service stops there, until they are valid or an operator passes them. The service
-reports the range in the metadata of its commits.
+The service reports the range in the metadata of its commits.
 """
 
 from collections.abc import Iterable

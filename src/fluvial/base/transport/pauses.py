@@ -1,9 +1,8 @@
 """The partitions that a worker or sink has paused at a bad range. All others go on.
 
-A bad range has more invalid records than the limit on dead letters allows. A paused partition is not fetched. Its commits have
-the bad range in their metadata, from which the partition's next owner learns of it. From time to time, its first unfinished batch
-is fetched again. That ends the pause, unless the limit refuses the batch once more. It no longer does if the records have become
-valid, or an operator has passed the range.
+A paused partition is not fetched. Its commits have the bad range in their metadata, from which the partition's next owner learns
+of it. From time to time, its first unfinished batch is fetched again. That ends the pause, unless the limit refuses the batch
+once more. It no longer does if the records have become valid, or an operator has passed the range.
 """
 
 import asyncio

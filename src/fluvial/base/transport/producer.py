@@ -1,9 +1,9 @@
 """The thread that owns a publisher's confluent-kafka producer: it passes records on, and collects their delivery reports.
 
-The publisher hands it records in chunks, and the thread counts their outcomes in a `DeliveryChunk`. A chunk is settled when each
-of its records is acknowledged or has failed. The linger is the time for which librdkafka lets a record wait for others.
-
 The event loop cannot do that: polling also requests OAuth tokens, and waits for the GIL once for each record.
+
+The publisher hands the thread records in "chunks", and the thread counts their outcomes in a `DeliveryChunk`. A chunk is
+"settled" when each of its records is acknowledged or has failed.
 """
 
 import asyncio
@@ -71,7 +71,8 @@ class ProducerOptions:
 class ProducerThread:
     """Writes the records of each partition once and in order, and continues after records that have failed.
 
-    Public methods and those that enqueue jobs are called on the event loop, and the others on the thread.
+    Public methods and those that enqueue jobs are called on the event loop, and the others on the thread. A "job" is a function
+    that the thread takes from a queue. `_serve` alternates between running the queued jobs and polling for delivery reports.
 
     Raises:
         SettingsError: a setting is missing, contradicts another, or names a file that cannot be read.

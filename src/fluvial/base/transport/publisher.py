@@ -1,8 +1,9 @@
 """The publisher: columns of records into Kafka, each acknowledged by all in-sync replicas or reported as failed.
 
-Each call of `publish` returns a `Delivery`, which can be awaited. Its records go to a `ProducerThread` in chunks, and a chunk is
-admitted when the limits on unacknowledged records leave room for it. A chunk is settled when each of its records is acknowledged
-or has failed. In a command that changes the deployment, publishing first checks that the command still has its lease.
+Each call of `publish` returns a `Delivery`, which can be awaited. Its records go to a `ProducerThread` in "chunks", and a chunk
+is "admitted" when the limits on unacknowledged records leave room for it. A chunk is "settled" when each of its records is
+acknowledged or has failed. In a command that changes the deployment, publishing first checks that the command still has its
+lease.
 
 The module also writes and reads the header of OpenTelemetry traces, which only the first record of a batch has.
 """

@@ -1,4 +1,4 @@
-"""Records that a sink has skipped a gap: records of a result topic that Kafka deleted before the sink read them.
+"""Records that a sink has skipped a gap in a result topic.
 
 The view's Cassandra table then lacks changes until it is rebuilt, which `fluvial status` shows. The deployment topic has one key
 for each such result topic, whose value is the generation of the view at the time of the gap.

@@ -1,9 +1,9 @@
 """The thread in which aiokafka's consumer runs for a worker or sink: group membership, fetches, seeks and commits.
 
 `ConsumerThread` extends Faust's thread, and wraps private methods of aiokafka to pace the fetches, commit metadata, change the
-subscription and set the time limits of requests. `StickyAssignor` divides the partitions among the members of a group. A position
-is the next offset to read, which the app sets after each assignment. A drain is the time in which a member finishes its batches
-and stores its state, before it joins the group again.
+subscription and set the time limits of requests. `StickyAssignor` divides the partitions among the members of a group. A
+"position" is the next offset to read, which the app sets after each assignment. A "drain" is the time in which a member finishes
+its batches and stores its state, before it joins the group again.
 """
 
 import asyncio
@@ -111,7 +111,11 @@ class RebalanceListener(stock.ConsumerRebalanceListener):  # type: ignore[misc]
 
 
 class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
-    """The thread that runs aiokafka."""
+    """The thread that runs aiokafka.
+
+    From Faust's base class, ``self.consumer`` is the `Consumer` of `transport.consumer`, in the app's event loop.
+    ``_ensure_consumer()`` returns aiokafka's consumer, and ``call_thread`` runs a coroutine in this thread.
+    """
 
     #: Ends the fetch that is waiting for records, if there is one.
     _fetch_deadline: asyncio.Timeout | None = None

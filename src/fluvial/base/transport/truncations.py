@@ -1,8 +1,7 @@
 """Spreads the truncation of a source table over all partitions of its copy. Nothing here performs I/O.
 
-A copier converts an external topic, the source, into a topic of fluvial, the copy. A truncation (``TRUNCATE``) is one record in
-the source, but every partition of the copy needs it. So it is published several times, with record keys that lead to each
-partition.
+A truncation (``TRUNCATE``) is one record in the source, but every partition of the copy needs it. So it is published several
+times, with record keys that lead to each partition.
 """
 
 from functools import cache

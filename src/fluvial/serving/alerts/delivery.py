@@ -1,7 +1,7 @@
 """Posts alerts to a webhook, at least once. `fluvial.services.notifier` feeds it the records of the alerts topic.
 
 `Webhook` makes one signed request for an alert, and classifies the response. `AlertDelivery` keeps the order for each rule and
-key, retries, and writes dead letters for rejected alerts. A lane is one of the concurrent tasks that post.
+key, retries, and writes dead letters for rejected alerts. A "lane" here is one of the concurrent tasks that post.
 
 An offset is committed only after its alert was delivered or dead-lettered. For that, each `PendingAlert` has the ``prefix`` of
 its partition, which tracks the finished offsets.

@@ -1,8 +1,8 @@
 """Reads stored alerts from the Cassandra table ``alerts``, for commands and the API.
 
 The table has a partition for each rule and day. An alert is firing until it is resolved or withdrawn. By default, a list has the
-firing alerts of any age, and the other alerts of the last seven days. The catalogue of series is a Cassandra table that lists the
-keys of other tables; for alerts, these keys are the rules.
+firing alerts of any age, and the other alerts of the last seven days. In the catalogue of series, the keys of this table are the
+rules.
 """
 
 from collections import defaultdict

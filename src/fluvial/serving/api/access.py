@@ -1,8 +1,8 @@
 """Access control of the API: it authenticates API keys, limits their request rates, and decides what each may read.
 
-The grant of an API key lists the tables that it may read, and can have a prefix. A table here is usually a view, which is stored
-in a Cassandra table. A series is the rows with one key in a view. A prefix restricts the caller to series whose key begins with
-an id, such as that of a sensor, that starts with the prefix. Views without such ids are closed to that caller.
+The grant of an API key lists the tables that it may read, which here are usually views. It can have a "prefix", which restricts
+the caller to series whose key begins with an id, such as that of a sensor, that starts with the prefix. Views without such ids
+are closed to that caller.
 """
 
 import time

@@ -1,7 +1,7 @@
 """Limits how much work the API does at a time, and shares that capacity fairly among API keys.
 
-Each kind of work has a number of slots of its own, and API keys take turns in them. A lane is the threads of one kind of work. In
-this module, ``key`` is always the name of an API key, or None for callers without one.
+Each kind of work has a number of "slots", each for one piece of work at a time, and API keys take turns in them. A "lane" here is
+the threads of one kind of work. In this module, ``key`` is always the name of an API key, or None for callers without one.
 
 | work | runs in | slots |
 |---|---|---|

@@ -1,6 +1,6 @@
 """Fair queuing of the API's work: no API key takes all slots, and a wait can have a time limit.
 
-A slot is the right to run one piece of work, such as a query or a statement.
+A "slot" is the right to run one piece of work, such as a query or a statement.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """Tells the API's responses how up to date their views are, and lets requests wait for views.
 
-A view is complete through a time if Cassandra has the results of all events that Kafka had acknowledged by then. A
-`FreshnessObserver` finds that time by polling offsets in Kafka. All requests share one observer, which only polls while there are
-requests.
+A `FreshnessObserver` polls offsets in Kafka to find the time through which each view is complete. All requests share one
+observer, which only polls while there are requests.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Answers the requests of ``/v1/query`` that are lookups: reads of a few rows of a view by their keys.
+"""Answers the requests of ``/v1/query`` that are lookups.
 
 Lookups run in the event loop, without a thread. `fluvial.base.query.key_lookups` decides what is a lookup, and reads the rows.
 The route answers all other requests in the general way.

@@ -1,10 +1,10 @@
 """Live streams for ``/v1/live``: sends the changed rows of views to clients as server-sent events.
 
-A ``table`` here is the name of a view, and the log is its result topic. Each view with clients has a feed: one shared reader of
+A ``table`` here is the name of a view, and the log is its result topic. Each view with clients has a "feed": one shared reader of
 that topic, outside of any consumer group. The feed offers its rows, already encoded as JSON, to the bounded queue of each client
 (a `Subscriber`).
 
-The id of an event is the client's position: the next offset in each partition. A subscriber that falls behind, or that resumes
+The id of an event is the client's "position": the next offset in each partition. A subscriber that falls behind, or that resumes
 with such an id, catches up with a separate reader (`live_queues`). A "gap" event tells it that rows were missed.
 """
 

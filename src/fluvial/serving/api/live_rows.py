@@ -1,7 +1,7 @@
 """The rows and batches of live streams (``/v1/live``), and the interface of the source that reads them.
 
-A live stream sends the changed rows of a view, here called a ``table``, from its result topic. A position has the next offset of
-each partition. A "gap" tells a client that it has missed changes, and must read the view again.
+A ``table`` here is the name of a view. A "position" has the next offset of each partition. A "gap" tells a client that it has
+missed changes, and must read the view again.
 """
 
 from bisect import bisect_left, bisect_right

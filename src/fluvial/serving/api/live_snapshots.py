@@ -4,12 +4,9 @@
                       the sink's commit,        the end of the log,
                       before the table is read  after that
 
-The log is the view's result topic, which the sink writes to the view's Cassandra table. A rebuild computes the view again
-with a higher generation, the leading part of each row's version. Readers get the new rows when `fluvial apply` switches over.
-
-The table has all records before the commit, and perhaps any later ones. Merging it with the records from the commit to the end
-gives the view as of that end, however far the sink lags. That is the snapshot. The changes continue from there, without those
-that are not newer than what the client has: a restarted worker repeats some.
+The log is the result topic. The view's Cassandra table has all records before the commit, and perhaps any later ones. Merging it
+with the records from the commit to the end gives the view as of that end, however far the sink lags. That is the "snapshot" here.
+The changes continue from there, without those that are not newer than what the client has: a restarted worker repeats some.
 
 A stream has one snapshot. If it cannot go on, such as after a rebuild, it ends, and the client reconnects for another.
 """

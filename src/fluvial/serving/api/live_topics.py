@@ -1,8 +1,7 @@
 """Reads the result topics of views for live streams (``/v1/live``), and encodes their rows as JSON.
 
-A ``table`` here is the name of a view. Its layout describes its columns and key. Decoded records are first converted to cells,
-the values as Cassandra stores them, so that rows from the topic and from Cassandra get the same JSON. Where a cell cannot hold a
-value exactly, the column `EXACT` has that value. Erased records are left out.
+A ``table`` here is the name of a view. Decoded records are first converted to cells, so that rows from the topic and from
+Cassandra get the same JSON. Erased records are left out.
 """
 
 import asyncio

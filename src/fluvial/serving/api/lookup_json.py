@@ -1,4 +1,4 @@
-"""Encodes the rows of a lookup, a read of a few rows by key, as JSON.
+"""Encodes the rows of a lookup as JSON.
 
 The rows are Python values, and are encoded without Arrow where possible. The values are the same as those of `json_cells`, which
 encodes the Arrow columns of larger results.

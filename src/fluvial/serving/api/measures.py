@@ -6,8 +6,8 @@ Each column is followed through subqueries and other views to the tables. Aggreg
     min(low) of min(power) AS low                  min(power)
     sum(total) / sum(readings)                     avg(power)
 
-`view_series` uses the result to let a chart switch between such views. To trace a column is to follow it in this way. A `Tree`
-is a node of DuckDB's syntax tree, and its signature is a text by which trees are compared.
+`view_series` uses the result to let a chart switch between such views. To "trace" a column is to follow it in this way. The
+"signature" of a `Tree` is a text by which trees are compared.
 
 This comparison of syntax does not prove that values are equal. Constructs that it does not know count as different.
 Importing this loads DuckDB.

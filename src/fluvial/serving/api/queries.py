@@ -4,9 +4,9 @@ Reading blocks. A streamed chunk is made in a thread when the client has taken t
 chunk and the pages read ahead, a slow client delays only its own response and holds no thread, and reading stops when the
 client disconnects.
 
-A table here is the Cassandra table of a view, and a page is a batch of its rows with the position after them. A cursor is such a
-position, signed, from which the next request continues. To fill is to add rows for windows that have none. ``packed`` means
-compressed with gzip, or that the client accepts that.
+A "page" here is a batch of rows with the position after them. A "cursor" is such a position, signed, from which the next request
+continues. To "fill" is to add rows for windows that have none. ``packed`` means compressed with gzip, or that the client accepts
+that.
 """
 
 import contextlib

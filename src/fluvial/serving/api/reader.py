@@ -1,7 +1,6 @@
 """How the API reads views and alerts: the `ApiReader` protocol, and its implementation for Cassandra.
 
-The Cassandra session is wrapped so that it can only execute SELECTs. A table is the Cassandra table of a view, and a series is
-the rows with one key in it. All calls block, so the application makes them in threads.
+The Cassandra session is wrapped so that it can only execute SELECTs. All calls block, so the application makes them in threads.
 """
 
 import copy

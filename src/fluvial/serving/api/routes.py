@@ -1,8 +1,8 @@
 """The routes ``/v1/tables``, ``/v1/series``, ``/v1/query``, ``/v1/live``, ``/v1/status`` and ``/v1/alerts``.
 
-A table here is a view, which is stored in a Cassandra table, and a series is the rows with one key in it. Each route checks the
-caller's access, and runs blocking reads in the API's threads. A query is tried as a lookup of a few rows first, which needs no
-thread; otherwise it is answered as one body or as a stream. ``packed`` means that the client accepts gzip.
+A table here is a view. Each route checks the caller's access, and runs blocking reads in the API's threads. A query is tried as a
+lookup first, which needs no thread; otherwise it is answered as one body or as a stream. ``packed`` means that the client accepts
+gzip.
 """
 
 import asyncio

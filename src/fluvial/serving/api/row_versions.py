@@ -1,6 +1,6 @@
 """The newest version of each row that one client of a live stream gets, in a temporary SQLite database.
 
-A stream can begin with a snapshot: the current rows of a view, merged from Cassandra and the result topic. This module does the
+A stream can begin with a "snapshot": the current rows of a view, merged from Cassandra and the result topic. This module does the
 merging. It then remembers the versions that were sent, so that the stream can drop changes that are not newer.
 
 The database stays in memory up to `CACHE_KIB`, and beyond that in a file without a name. Versions compare as in Cassandra: the

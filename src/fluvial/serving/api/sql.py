@@ -1,7 +1,7 @@
 """The route ``POST /v1/sql``: it validates the body, runs the statement, and encodes the result.
 
-A lookup, which reads a few rows of a view by key, is answered in the event loop. Any other statement is run to its end by the
-`StatementRunner`. Its result then counts against a memory budget, through a reservation, until the client has taken it.
+A lookup is answered in the event loop. Any other statement is run to its end by the `StatementRunner`. Its result then counts
+against a memory budget, through a reservation, until the client has taken it.
 """
 
 import gzip

@@ -1,8 +1,9 @@
 """Describes views as time series, for the charts and the overview of devices on the web page.
 
-A view is regular if its times have a fixed distance, its step. Its measures are its numeric columns. Regular views that compute
-the same measure from the same events with different steps are resolutions of each other, among which a chart can switch. A view
-with one row for each key has the latest rows. `fluvial.serving.api.measures` traces each column to the tables that it comes from.
+A view is "regular" if its times have a fixed distance, its "step". Its measures are its numeric columns. Regular views that
+compute the same measure from the same events with different steps are "resolutions" of each other, among which a chart can
+switch. A view with one row for each key has the latest rows. `fluvial.serving.api.measures` traces each column to the tables that
+it comes from.
 """
 
 import hashlib

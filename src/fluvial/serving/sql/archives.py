@@ -1,8 +1,7 @@
 """Lets SQL statements read archives: the Parquet files to which `fluvial archive` copies events and the results of views.
 
-A `Source` is a table of SQL, and its `TableScan` reads the rows that a statement demands. The statistics of each row group decide
-whether it can match the statement's conditions on key and time. The files are read here; DuckDB opens none itself. A ``prefix``
-restricts the caller to rows whose key begins with it.
+The statistics of each row group decide whether it can match the statement's conditions on key and time. The files are read here;
+DuckDB opens none itself. A ``prefix`` restricts the caller to rows whose key begins with it.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,13 +1,12 @@
 """Runs read-only SQL statements over views, tables and archives, for the API, commands and the library.
 
-DuckDB runs in a sandbox: a child process without access to files or the network. `Database` takes these steps:
+DuckDB runs in a sandbox, which has no access to files or the network. A lookup needs none. For other statements, `Database` takes
+these steps:
 
 1. The sandbox parses the statement. The tables that it names are checked against the caller's permissions.
 2. The sandbox plans it over empty tables. The plan gives a `Demand` for each table: the columns and rows that are needed.
 3. Each table's `Source` plans a scan for its demand. The statement is refused if the scans would read too many rows.
 4. The sandbox runs the statement, and pulls batches from the scans, which run in this process.
-
-A lookup, which only selects a few rows of a view by key, needs no sandbox. A saved query is a view that is not materialized.
 """
 
 import difflib

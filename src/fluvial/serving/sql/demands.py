@@ -4,7 +4,7 @@ The optimizer has folded constants and moved conditions through subqueries and j
 result. So the result is the same if a table has only the rows that pass the conditions at one of its scans.
 
 The answer for each table is a `Demand`, from which its scan decides what to read. Only conditions on the table's key and time are
-translated. The slack is a margin by which a time range is widened if the statement compares local dates or times.
+translated. The "slack" is a margin by which a time range is widened if the statement compares local dates or times.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

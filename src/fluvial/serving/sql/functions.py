@@ -1,7 +1,7 @@
 """Runs the user's Python functions for SQL statements.
 
-DuckDB runs in a sandbox, a child process that never gets their code. It sends the arguments of each call to this process, which
-has loaded the functions, and gets the results back.
+DuckDB runs in a sandbox, which never gets their code. It sends the arguments of each call to this process, which has loaded the
+functions, and gets the results back.
 """
 
 from collections.abc import Collection

@@ -1,7 +1,7 @@
 """The SQL table function ``fill_gaps``, which gives a view a row for every window of every series.
 
-A series is the rows with one key. This module finds the series and time ranges that a statement needs, and reads their stored
-rows from Cassandra. `fluvial.base.query.fill` computes the values of the added rows.
+This module finds the series and time ranges that a statement needs, and reads their stored rows from Cassandra.
+`fluvial.base.query.fill` computes the values of the added rows.
 """
 
 from collections.abc import Iterator

@@ -1,10 +1,7 @@
 """Lets SQL statements read Cassandra tables: finds the partitions that have the demanded rows, and reads them.
 
-A `Demand` has the columns and the conditions of a statement. A series is the rows with one key. It has a partition for each time
-bucket, such as a day. The catalogue is a Cassandra table that lists all series with their first and last hour, in several shards.
-If a statement names its keys and covers few buckets, the catalogue is not read.
-
-Cells are the values as Cassandra stores them. A ``prefix`` restricts the caller to keys that begin with it.
+The catalogue of series, which is stored in several shards, says which buckets each key has. It is not read if a statement names
+its keys and covers few buckets. A ``prefix`` restricts the caller to keys that begin with it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -44,7 +41,10 @@ def table_schema(table: QueryTable) -> pa.Schema:
 
 
 class ResultSource(Source):
-    """A plain table in Cassandra, such as ``alerts``. The subclass `ViewTable` overrides the methods that differ for views."""
+    """A plain table in Cassandra, such as ``alerts``. The subclass `ViewTable` overrides the methods that differ for views.
+
+    `serving.sql.sources` explains how a statement uses a `Source` and its `TableScan`.
+    """
 
     def __init__(self, store: Store, table: QueryTable) -> None:
         self.store = store

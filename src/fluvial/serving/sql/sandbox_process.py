@@ -1,7 +1,7 @@
 """The program of a sandbox: DuckDB without access to files, network, extensions or settings. See `fluvial.serving.sql.sandbox`.
 
-A sandbox is a child process that runs the SQL statements of users for its parent, which supplies the rows of all tables.
-It runs as a script and imports little of fluvial, so that it starts quickly. Messages are tuples that begin with their kind:
+Its parent supplies the rows of all tables. It runs as a script and imports little of fluvial, so that it starts quickly. Messages
+are tuples that begin with their kind:
 
 | from the parent | answer |
 |---|---|

@@ -1,7 +1,7 @@
 """Gives a SQL statement the declared saved queries and macros that it uses, as DuckDB's own views and macros.
 
-A saved query is a ``CREATE VIEW`` without ``MATERIALIZED``. These definitions pass the same checks as the statement, and read
-their tables with the permissions of its caller. `References` are the tables and functions that some SQL names.
+These definitions pass the same checks as the statement, and read their tables with the permissions of its caller. `References`
+are the tables and functions that some SQL names.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator

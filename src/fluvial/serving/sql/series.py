@@ -1,8 +1,7 @@
 """Finds the series of a Cassandra table that a condition can select, and provides the SQL table ``series``.
 
-A series is the rows with one key. The catalogue is a Cassandra table with an entry for each series: its key as comma-separated
-text, and the hours of its first and last rows. A total is a view without a key, and has one series. A ``prefix`` restricts the
-caller to series whose first key column, the id, begins with it.
+The catalogue of series has each key as comma-separated text. A "total" here is a view without a key, which has one series. A
+``prefix`` restricts the caller to series whose first key column, the id, begins with it.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,7 @@
 """The interface between SQL statements and the tables that they read.
 
-Each table is a `Source`. For a statement's `Demand`, the columns and rows that it needs, the source returns a `TableScan`, which
-estimates and yields the rows. `WholeTable` is the source of small tables that are loaded at once.
+Each table is a `Source`. For a statement's `Demand`, the source returns a `TableScan`, which estimates and yields the rows.
+`WholeTable` is the source of small tables that are loaded at once.
 """
 
 from abc import ABC, abstractmethod

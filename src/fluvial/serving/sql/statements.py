@@ -1,8 +1,8 @@
 """Checks that a SQL statement only reads, and finds the tables and functions that it names.
 
-The syntax tree is DuckDB's own, so that what is checked is what runs. This is the first of three guards, and the one with
-useful messages: `fluvial.serving.sql.demands` checks the plan, and the sandbox, the process that runs DuckDB, has no
-access to anything. The module also turns DuckDB's errors into messages with a line and a column.
+The syntax tree is DuckDB's own, so that what is checked is what runs. This is the first of three guards, and the one with useful
+messages: `fluvial.serving.sql.demands` checks the plan, and the sandbox has no access to anything. The module also turns DuckDB's
+errors into messages with a line and a column.
 """
 
 import re

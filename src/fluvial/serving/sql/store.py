@@ -1,8 +1,6 @@
 """Reads Cassandra for SQL statements: the series of a table, and many of its partitions at once. All calls block.
 
-A series is the rows with one key, and has a partition for each time bucket. The catalogue is a Cassandra table that lists the
-series with their first and last hour, in `SHARDS` parts. Cells are the values as Cassandra stores them; several keys of a view
-can have the same cells. A read block makes readers refuse a view, as while `fluvial apply` switches its rows.
+The catalogue of series is stored in `SHARDS` parts. Several keys of a view can have the same cells.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Lists the tables that SQL statements can name, each with its source of rows and the permission that it needs.
 
 These are the Cassandra tables of views and alerts, ``series`` (their keys), the archives that the settings name
-(``archived_VIEW`` and ``events_TOPIC``), and the stored tables: those of ``CREATE TABLE``, whose rows workers keep in files.
+(``archived_VIEW`` and ``events_TOPIC``), and the stored tables.
 """
 
 import re

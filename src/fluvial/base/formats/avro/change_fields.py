@@ -1,7 +1,6 @@
 """The extra fields in which the copier tells the workers about each change of a database's table, besides its values.
 
-The copier converts a topic of change data (the source) into the records of a changing table, one with a primary key. Workers need
-these fields to apply the changes in order, and to count doubts: reasons why a copied row may differ from the database's.
+Workers need these fields to apply the changes in order, and to count doubts.
 """
 
 from enum import StrEnum

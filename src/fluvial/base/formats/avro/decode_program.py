@@ -1,8 +1,6 @@
 """Compiles a writer's and a reader's schema into a program of `decode_kernel`, by Avro's resolution rules.
 
-`decode_kernel` is a small interpreter, compiled with numba, that decodes Avro data into columns. An instruction is four integers:
-an operation and up to three operands. A slot is the number of an output column among those of its kind, and a span is the
-position and length of a string or bytes. The decoder adds one program for each writer schema that it meets.
+The `Decoder` adds one program for each writer schema that it meets. `decode_kernel` explains instructions, slots and spans.
 """
 
 import struct

@@ -1,9 +1,8 @@
 """Decodes Avro records into columns, without a Python object per record. Their writers may have used any mix of schemas.
 
 Each value is framed as by Confluent: a 0 byte and a schema id precede it, unless a header has the id. `decode_program` compiles
-each writer schema into a program, which the compiled loop `decode_kernel` runs. A program's entry point is where it begins.
-Types that the loop does not support are first converted row by row (`transcoder`). A mark is a record without a value, with which
-workers end an epoch; it becomes a blank row.
+each writer schema into a program, which the compiled loop `decode_kernel` runs. A program's "entry point" is where it begins.
+Types that the loop does not support are first converted row by row (`transcoder`). A mark becomes a blank row.
 """
 
 from collections.abc import Mapping
@@ -50,7 +49,7 @@ from fluvial.errors import SchemaError
 
 @dataclass(frozen=True, slots=True)
 class _Snapshot:
-    """The program for the kernel, and the entry point or error of each known schema id."""
+    """An immutable copy of the programs, which threads use without the lock, and the entry point or error of each schema id."""
 
     code: I64
     constants: U8

@@ -1,9 +1,9 @@
 """Converts and checks the values of SQL types, in the columns that the Avro encoder and decoder use.
 
-A stored value is what Avro has without logical types: a date is an integer, a decimal is its two's complement. The carrier of a
-SQL type is the Avro type that stores it. A misfit is a value that the carrier allows but the SQL type does not, such as 300 in a
-TINYINT. The column of a list, struct or map has the Avro encoding of each value, so the rest of fluvial passes it on like any
-bytes.
+A "stored value" is what Avro has without logical types: a date is an integer, a decimal is its two's complement. The "carrier" of
+a SQL type is the Avro type that stores it. A "misfit" is a value that the carrier allows but the SQL type does not, such as 300
+in a TINYINT. The column of a list, struct or map has the Avro encoding of each value, so the rest of fluvial passes it on like
+any bytes.
 """
 
 import io

@@ -1,8 +1,8 @@
-"""Completes the decoding of a SQL table's records, after the compiled decoder (the kernel) has turned them into columns.
+"""Completes the decoding of a SQL table's records, after the kernel of the `Decoder` has turned them into columns.
 
-It converts the values of writers that use other units, scales or nested types. It turns tombstones (records with a key and no
-value) into deletions. And it rejects the rows that break the table's rules: a missing value, a failed ``CHECK``, or a misfit,
-which is a value outside its SQL type. A rejected row gets an error, and becomes a dead letter.
+It converts the values of writers that use other units, scales or nested types. It turns tombstones into deletions. And it rejects
+the rows that break the table's rules: a missing value, a failed ``CHECK``, or a value outside its SQL type. A rejected row gets
+an error, and becomes a dead letter.
 """
 
 import io

@@ -1,8 +1,8 @@
 """What the records of a SQL table must satisfy beyond their Avro types. Producers and readers find it in the schema.
 
-`TableRules` checks decoded columns against these rules, and builds and parses the record keys of a table. A changing table is one
-with a primary key. Its records may be change data from a database (the source), with hidden fields that mark a deletion
-(`TOMBSTONE`), a truncation, a row of a snapshot, or the columns whose values are left out (`UNCHANGED`).
+`TableRules` checks decoded columns against these rules, and builds and parses the record keys of a table. The records of a
+changing table may be change data, with hidden fields that mark a deletion (`TOMBSTONE`), a truncation, a row of the database's
+snapshot, or the columns whose values are left out (`UNCHANGED`).
 """
 
 import json

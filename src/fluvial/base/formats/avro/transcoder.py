@@ -1,7 +1,6 @@
 """Decodes types that the compiled decoder does not support with fastavro, and re-encodes them as plain columns.
 
-These types are decimals, unions of numbers and nullable arrays. `Decoder` then reads the re-encoded data as usual. A datum is one
-encoded record, and its frame is the 0 byte and the schema id before it.
+These types are decimals, unions of numbers and nullable arrays. `Decoder` then reads the re-encoded data as usual.
 
 To guard fastavro, recursive and too deep schemas are rejected, and a compiled program first checks the structure of every datum,
 so that lengths and counts match the available bytes.

@@ -1,7 +1,6 @@
 """Converts the columns of the codecs (`columnar.records`) from and to Arrow arrays.
 
-`Spans` are byte strings, given by their starts and lengths in one buffer; the length −1 is null. These functions have a module of
-their own because importing Arrow adds to the memory of a process.
+These functions have a module of their own because importing Arrow adds to the memory of a process.
 """
 
 import numpy as np

@@ -1,6 +1,6 @@
 """Builds the columns of `columnar.records` from Python and NumPy values, and concatenates and selects them.
 
-`Spans` are byte strings in one buffer, where the length −1 is null. `Longs` and `Doubles` are numbers with a mask of valid rows.
+In `Spans`, the length −1 is null. `Longs` and `Doubles` have a mask of valid rows instead.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,10 +1,11 @@
 """Takes and compares the rows of small Arrow batches with one call for all columns.
 
-Arrow's own functions cost microseconds for each column, which is far more than the work for a few hundred rows. Serializing a
-batch is cheap, and puts all columns into one array that a compiled loop can read. A schema is flat if it has only numbers,
-times, booleans, and large strings or binaries. Callers use Arrow for other schemas, and for large batches.
+The stores of views use it for the few rows of a typical refresh. Arrow's own functions cost microseconds for each column, which
+is far more than the work for a few hundred rows. Serializing a batch is cheap, and puts all columns into one array that a
+compiled loop can read. A schema is "flat" if it has only numbers, times, booleans, and large strings or binaries. Callers use
+Arrow for other schemas, and for large batches.
 
-A stream is Arrow's IPC format: a header message with the schema, then a message for each batch, then an end marker.
+A "stream" is Arrow's IPC format: a header message with the schema, then a message for each batch, then an end marker.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,6 @@
 """Lists the time buckets that a lookup reads, in plain Python, which is faster than NumPy for a few of them.
 
-A lookup is the fast path for the rows of a few keys. A bucket is the day, month or year in the partition key of a view's
-Cassandra table, and is named by its first day. Ranges are half-open, in epoch ms.
+A bucket is named by its first day. Ranges are half-open, in epoch ms.
 """
 
 from collections.abc import Iterator, Sequence

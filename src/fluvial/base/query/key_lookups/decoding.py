@@ -1,8 +1,7 @@
-"""Converts the cells of a few rows from Cassandra's encoding to plain Python values, without Arrow or DuckDB.
+"""Converts the cells of a lookup from Cassandra's encoding to plain Python values, without Arrow or DuckDB.
 
-Lookups use it, the fast path for the rows of a few keys. A cell is the bytes of one column in one row. Timestamps become
-microseconds and dates days since the epoch, and decimals become integers in the unit of their last digit. Where a cell only
-approximates its value, the row's column `EXACT` has the value in a JSON object.
+A `Cell` here is still in bytes. Timestamps become microseconds and dates days since the epoch, and decimals become integers in
+the unit of their last digit. Where a cell only approximates its value, the row's column `EXACT` has the value in a JSON object.
 """
 
 import json

@@ -1,15 +1,12 @@
-"""Executes lookups: queries for the few rows of some keys of a view, answered in plain Python instead of Arrow and DuckDB.
+"""Executes lookups in plain Python, for the `ViewLookup` of a view.
 
-A `PreparedLookup` serves one shape of query: its columns and its order. The keys, range and limit may vary. Whenever it cannot
-answer exactly and cheaply, it raises `UnusualValueError`, and the general reader takes over. The terms:
+A `PreparedLookup` serves one "shape" of query: its columns and its order. The keys, range and limit may vary. Whenever it cannot
+answer exactly and cheaply, it raises `UnusualValueError`, and the general reader (`query.views.queries`) takes over.
 
-- A cell is the bytes of one column in one row. The column `EXACT` has the values that cells only approximate.
-- A bucket is the day, month or year in the partition key. The catalogue of series has the first and last hour of each key, and
-  the index of buckets says which buckets can have rows.
-- A group is a run of rows that Cassandra returns together, such as those of one time. Groups arrive in the wanted order, but the
-  rows within one must be sorted here.
-- A position says where the next page continues. Clients get it as a cursor.
-- ``level`` is a consistency level; None means that of the session.
+For each key, it requests a few buckets at a time until it has enough rows, and then decodes and sorts them. A "group" is the rows
+that Cassandra returns together, such as those of one time. Groups arrive in the wanted order, but the rows within one must be
+sorted here. A `Position` says where the next page continues, and clients get it as a cursor. ``level`` is a consistency level, or
+None for that of the session.
 """
 
 import math
@@ -253,6 +250,7 @@ class PreparedLookup:
         *,
         stops_early: bool,
     ) -> list[Cell]:
+        """Return the cells of up to ``needed_rows`` rows from the buckets in some ranges, in at most `MAX_REQUESTS` requests."""
         assert self._layout.bucket
         buckets = list_buckets(self._layout.bucket, ranges, times)
         cells: list[Cell] = []
@@ -292,6 +290,7 @@ class PreparedLookup:
         return iter(occupied if times.is_ascending else occupied[::-1])
 
     def _note_last_bucket(self, cells: list[Cell], requested: list[date]) -> None:
+        """Remember how many buckets it took to reach the limit, so that the next lookup requests about as many at first."""
         assert self._layout.bucket
         [time_ms] = self._decode_times(self._cut(cells, self._table.time)[-1:])
         needed = requested.index(find_bucket(self._layout.bucket, time_ms)) + 1

@@ -1,4 +1,4 @@
-"""The result of a lookup, the fast path for the rows of a few keys: columns as lists of Python's simplest values.
+"""The result of a lookup: columns as lists of Python's simplest values.
 
 Timestamps are microseconds and dates are days since the epoch. Decimals are integers in the unit of their last digit.
 """

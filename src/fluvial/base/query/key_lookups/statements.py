@@ -1,7 +1,7 @@
 """Executes the prepared SELECTs of lookups, in an event loop or in a thread that waits for them.
 
-A lookup is the fast path for the rows of a few keys. It is written as a coroutine, so that the API and blocking callers share its
-code. With `BlockingSession` it is never suspended, so `run_blocking` needs no event loop for it.
+A lookup is written as a coroutine, so that the API and blocking callers share its code. With `BlockingSession` it is never
+suspended, so `run_blocking` needs no event loop for it.
 """
 
 import asyncio

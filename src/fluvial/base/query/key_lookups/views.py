@@ -1,11 +1,11 @@
-"""The entry to lookups: the fast path for the few rows of some keys of a view, without Arrow or DuckDB.
+"""The entry to lookups, for the API, SQL and the library.
 
 `KeyLookups` has a `ViewLookup` for each view of a keyspace, which has a `PreparedLookup` for each shape of query (its columns and
 order). They are prepared at their first use, and again when their view has been edited. If a query is no lookup, the result is
 None, and the caller uses the general reader.
 
-For a table with time buckets, this module also reads the catalogue of series, which has the first and last hour of each key, and
-the index that says which buckets can have rows. A view is blocked while `fluvial apply` replaces its rows, or once it is removed.
+For a table with buckets, this module also reads the catalogue of series, and the index that says which buckets can have rows. A
+view has a read block while `fluvial apply` replaces its rows, or once it is removed.
 """
 
 from collections.abc import Mapping, Sequence

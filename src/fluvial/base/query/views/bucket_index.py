@@ -1,7 +1,7 @@
 """The index of buckets: which time buckets of a view have rows, so that readers can skip the empty ones.
 
-A bucket is a day, month or year in the partition key of a view's table. The catalogue of series, the table that lists the keys,
-has only the first and the last hour of a key. One reading from an unset clock puts decades of empty buckets between them.
+The catalogue of series has only the first and the last hour of a key. One reading from an unset clock puts decades of empty
+buckets between them.
 
 An entry for each key and bucket would double the writes of a view with many rare keys. So keys are hashed into `GROUPS`, and an
 entry says that some key of a group has had rows in a bucket. Like a Bloom filter, the index can name too many buckets, but never

@@ -1,8 +1,7 @@
 """What readers must know about a view besides its layout: its time, its order, the step of its time buckets and its zone.
 
-The layout says how a view's rows are stored in Cassandra. Readers may have no declarations, so the comment of the table has these
-hints. They do not influence how rows are stored, and `fluvial init` updates them without a rebuild. Importing this loads neither
-DuckDB nor Arrow.
+Readers may have no declarations, so the comment of the table has these hints. They do not influence how rows are stored, and
+`fluvial init` updates them without a rebuild. Importing this loads neither DuckDB nor Arrow.
 """
 
 import json

@@ -1,8 +1,8 @@
 """Turns the listed series of a view into the keys that users can give in a query.
 
-A list of series has the cells of keys: their values as Cassandra stores them. Some cells are approximations, so several keys can
-share them, such as null and the text ``(null)``. For these, the module reads some rows, whose column `EXACT` has the true values,
-and returns the name of each key that it finds: the unique form in which users give it.
+A list of series has the cells of keys. Some cells are approximations, so several keys can share them, such as null and the text
+``(null)``. For these, the module reads some rows, whose column `EXACT` has the true values, and returns the name of each key that
+it finds: the unique form in which users give it.
 """
 
 from collections.abc import Sequence

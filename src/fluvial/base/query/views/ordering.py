@@ -6,9 +6,7 @@
 Cassandra returns the rows of a key in groups, such as all rows of one millisecond or one bucket. If the groups arrive in the
 wanted order, only each group must be sorted, and a query with a limit stops early. Otherwise all rows of a key are one group.
 
-The layout says how a view's rows are stored, and its hints name its time column and its own order. A cell is a value as Cassandra
-stores it, possibly approximated. A bucket is a day, month or year in the partition key. A scan reads all partitions, in the order
-of their tokens (hashes).
+A view's "hints" name its time column and its own order. A "scan" reads all partitions, in the order of their tokens.
 """
 
 from dataclasses import dataclass

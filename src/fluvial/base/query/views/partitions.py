@@ -1,8 +1,7 @@
 """Reads the cells of a view's rows in Cassandra's order, either for the whole table or for some keys, bucket by bucket.
 
-A cell is a value as Cassandra stores it. The partition key of a view has its key, and may have a bucket (a day, month or year)
-and a shard (a number that spreads the rows of a view without a key). Shards are merged into one order. The catalogue of series,
-with the first and last hour of each key, and the index of buckets tell which buckets need to be read.
+The partition key of a view may have a "shard", a number that spreads the rows of a view without a key. Shards are merged into one
+order. The catalogue of series and the index of buckets tell which buckets need to be read.
 
 Pages get the further column `RANK`, which ascends in the stored order: a row's token in a scan, and otherwise its negated time.
 """

@@ -1,15 +1,14 @@
 """Executes queries of views, in any layout and order. `ordering` decides whether a query must sort.
 
-Rows are read as cells, the form in which Cassandra stores them, and converted to values at the end. Keys can share their cells,
-so the column `EXACT`, which has the true values, selects the rows of the wanted key. A sorting query gets its rows in groups,
-such as those of one time. The groups arrive in order, and each is sorted by a sort key: bytes that order the rows.
+Rows are read as cells, and converted to values at the end. Keys can share their cells, so the column `EXACT`, which has the true
+values, selects the rows of the wanted key. A sorting query gets its rows in groups, such as those of one time. The groups arrive
+in order, and each is sorted by a sort key: bytes that order the rows.
 
 A `Position` says where the next page continues. It has one of three forms:
 
 - If Cassandra's order is the result: the last row's rank (its negated time, or its token in a scan), logical partition and id.
 - If the query sorts: a value at which Cassandra can continue, and the last row's sort key in hexadecimal.
-- After a lookup, the fast path for a few keys, which cannot compute those two: None, and the cells of the last row after
-  `CELLS_POSITION`.
+- After a lookup, which cannot compute those two: None, and the cells of the last row after `CELLS_POSITION`.
 """
 
 import math
@@ -72,7 +71,10 @@ def read_view(session: Any, query: Query, level: int | None, ahead: int, batch_r
 
 
 class _ViewReader(ABC):
-    """Executes one query."""
+    """Executes one query. `read_pages` applies the limit to the ordered cells of a subclass, and converts them to values.
+
+    Subclasses read the columns of ``_selection``, either by key through ``_partitions``, or in a scan of the whole table.
+    """
 
     def __init__(self, session: Any, query: Query, level: int | None, ahead: int, sort: Sort | None) -> None:
         assert isinstance(query.table, ViewQueryTable)
@@ -137,7 +139,7 @@ class _ViewReader(ABC):
 
 
 class _StoredOrderReader(_ViewReader):
-    """Returns the rows in Cassandra's order or its reverse, for queries that need no sorting."""
+    """Returns the rows in Cassandra's order or its reverse, for queries that need no sorting. See `_ViewReader`."""
 
     def _read_ordered(self) -> Iterator[pa.Table]:
         if scans_table(self._layout, self._query):

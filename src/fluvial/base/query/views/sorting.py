@@ -3,8 +3,8 @@
 DuckDB gives each row a `SORT_KEY`: bytes that order it as ``ORDER BY`` would, and that no other row has. So a page continues
 after the sort key of its last row, even if that row has been deleted since.
 
-Cells are values as Cassandra stores them. Rows arrive in groups, such as the rows of one time, and the groups are already in
-order. So only one group at a time is held and sorted, and a large one spills into a temporary DuckDB database.
+Rows arrive in groups, such as the rows of one time, and the groups are already in order. So only one group at a time is held and
+sorted, and a large one spills into a temporary DuckDB database.
 """
 
 import tempfile

@@ -1,7 +1,7 @@
 """Read the rows of a view's table with their versions, for rebuilds, erasures, audits and live streams.
 
 A row's version is its write timestamp in Cassandra. It is read from the column `EXACT`, which is never null. The other columns
-are returned as cells: as Cassandra stores them, and not converted to the view's types.
+are returned as cells.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,8 +1,8 @@
 """MySQL's functions as macros of DuckDB, where DuckDB lacks them or means something else by their names.
 
 The tables below map a signature to the body of its macro, whose name gets `PREFIX`. `translation` replaces calls with these
-macros, and sends their DDL with the statement. DuckDB expands them in the sandbox, a process with limits on time and memory.
-Expanding them in the API would copy their arguments, which takes exponential time for nested calls.
+macros, and sends their DDL with the statement. DuckDB expands them in the sandbox, which has limits on time and memory. Expanding
+them in the API would copy their arguments, which takes exponential time for nested calls.
 
 ``tests/unit/serving/sql/test_mysql_dialect.py`` compares the values with those of a MariaDB server.
 """

@@ -1,8 +1,8 @@
 """Executes the statements of one MySQL client, and keeps its session variables.
 
-SET, USE, KILL, transactions and some SHOW statements are answered here. A lookup of a few rows by key is read directly. Other
-queries are translated from MySQL's dialect and run by DuckDB, through the API's `StatementRunner`. A statement that is not valid
-in MySQL's dialect is tried in DuckDB's. A slot is one of the places for statements that run at the same time.
+SET, USE, KILL, transactions and some SHOW statements are answered here. A lookup is read directly. Other queries are translated
+from MySQL's dialect and run by DuckDB, through the API's `StatementRunner`. A statement that is not valid in MySQL's dialect is
+tried in DuckDB's. A "slot" is one of the places for statements that run at the same time.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """An index of a view's keys, with which `key_search` finds those that begin with a prefix.
 
-It is built from the view's saved rows: a compacted copy of its result topic in files. The tail is the newer records of that
-topic, which are in memory. Both consist of entries, each a version of a row or a tombstone for a deleted one. The keys of each
-file are sorted as text, and kept in a temporary file that is mapped into memory.
+It is built from the view's saved rows, and from their tail, which is in memory. The keys of each file are sorted as text, and
+kept in a temporary file that is mapped into memory.
 """
 
 import mmap

@@ -1,8 +1,7 @@
 """Finds the keys of a view that begin with a prefix, if the catalogue of series does not list that view. All functions block.
 
-The catalogue is a Cassandra table with the keys of views. Without it, the keys of a small view are scanned in Cassandra. A large
-view is searched in an index of its saved rows, a copy of its rows in files. Either way, the keys come in the order of their text
-forms, so any page of results can follow any other.
+The keys of a small view are scanned in Cassandra. A large view is searched in an index of its saved rows. Either way, the keys
+come in the order of their text forms, so any page of results can follow any other.
 """
 
 import heapq

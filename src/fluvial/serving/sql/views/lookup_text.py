@@ -2,8 +2,8 @@
 
     SELECT a, b AS c FROM view WHERE key = 'k' AND time >= '2026-03-01' ORDER BY time DESC LIMIT 10
 
-A shape is a statement without its constants. Each shape is parsed once. Nothing here reports an error: a text that differs
-in any way is no lookup, and DuckDB's parser reads it.
+A "shape" is a statement without its constants. Each shape is parsed once. Nothing here reports an error: a text that differs in
+any way is no lookup, and DuckDB's parser reads it.
 
 `key_lookups` answers a recognized statement without DuckDB, after checking its columns against the view.
 """

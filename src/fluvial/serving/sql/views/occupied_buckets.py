@@ -1,7 +1,7 @@
 """Narrows the time ranges of a view's series to the buckets that have rows.
 
-A series is the rows with one key, and has a Cassandra partition for each time bucket, such as a day. A SQL scan would read every
-bucket between the first and last row of a series. The view's index of buckets lets it skip the empty ones.
+A SQL scan would read every bucket between the first and last row of a series. The view's index of buckets lets it skip the empty
+ones.
 """
 
 import numpy as np

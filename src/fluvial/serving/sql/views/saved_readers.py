@@ -1,7 +1,6 @@
 """Creates the readers of views' saved rows only when they are needed.
 
-Saved rows are a copy of a view's rows in files, which large scans and searches for keys read instead of Cassandra. Importing this
-module loads neither DuckDB nor the Avro decoder.
+Large scans and searches for keys read them instead of Cassandra. Importing this module loads neither DuckDB nor the Avro decoder.
 """
 
 import threading

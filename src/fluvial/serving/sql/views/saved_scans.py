@@ -1,8 +1,8 @@
 """SQL scans that read a view's saved rows instead of Cassandra, if they would read a large part of the view.
 
-Saved rows are a copy of the view's rows in files, which a `ViewReader` brings up to date from the result topic. Each scan here
-wraps a ``stored`` scan of Cassandra, and falls back to it if the files are not available. Kafka is only contacted once a scan is
-known to be large. Both kinds of scan yield cells, the values as Cassandra stores them.
+A `ViewReader` brings the saved rows up to date from the result topic. Each scan here wraps a ``stored`` scan of Cassandra, and
+falls back to it if the files are not available. Kafka is only contacted once a scan is known to be large. Both kinds of scan
+yield cells.
 """
 
 from abc import abstractmethod

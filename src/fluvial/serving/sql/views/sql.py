@@ -1,11 +1,8 @@
-"""Lets SQL statements read views: from Cassandra, from their saved rows (a copy in files), or from an archive.
+"""Lets SQL statements read views: from Cassandra, from their saved rows, or from an archive.
 
-A view's values are stored as cells of the nearest CQL type. Where a cell is only an approximation, the column `EXACT` has the
-value. So conditions on values are translated into conditions on cells, and the cells that are read become values again.
-
-A series is the rows with one key. It has a partition for each time bucket, and the catalogue, a Cassandra table, lists the series
-with their first and last hour. A view without a key can be spread over several partitions, called shards. A ``prefix`` restricts
-the caller to keys that begin with it.
+Conditions on values are translated into conditions on cells, and the cells that are read become values again. Where a cell is
+only an approximation, the column `EXACT` has the value. A view without a key can be spread over several partitions, called
+"shards". A ``prefix`` restricts the caller to keys that begin with it.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -69,7 +66,10 @@ _FIRST_ROWS = 2_048
 
 
 class ViewTable(ResultSource):
-    """The rows of a view in Cassandra. With a ``reader``, large scans read its saved rows instead."""
+    """The rows of a view in Cassandra. With a ``reader``, large scans read its saved rows instead.
+
+    The methods without a docstring are documented in `ResultSource`.
+    """
 
     def __init__(self, store: Store, table: QueryTable, reader: LazyViewReader | None = None) -> None:
         assert isinstance(table, ViewQueryTable)
@@ -83,7 +83,12 @@ class ViewTable(ResultSource):
         self.sql_types = {name: readable_type(sql_type) for name, sql_type in table.layout.columns}
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> TableScan:
-        """Find the partitions to read, or else plan to read the whole table."""
+        """Choose how to read the demanded rows.
+
+        The first rows of one key come from an ordered query. Otherwise, a `ResultScan` reads the partitions that the condition
+        selects, or a `_TableScan` the whole table. A scan of the saved rows may wrap either, and a `_ValueScan` converts the
+        cells.
+        """
         check = partial(self.store.require_readable, self.table)
         check()
         condition = self.translate_condition(demand.condition, permissions.prefix)

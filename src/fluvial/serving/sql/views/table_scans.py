@@ -1,8 +1,7 @@
-"""Reads the rows that a SQL statement demands from a stored table: one of ``CREATE TABLE``, whose rows are in files.
+"""Reads the rows that a SQL statement demands from the files of a stored table.
 
-Only the file storage is contacted. The statement's conditions select partitions by key, and pages (files) by time and scope. A
-scope is the hash of the columns by which the files are sorted. A position is a row's time in microseconds, and slots are a bit
-mask of the periods in which a page has rows. A changing table is one with a primary key.
+Only the storage is contacted. The statement's conditions select partitions by key, and pages by time and scope. The position of a
+row is its time in microseconds, and "slots" are a bit mask of the periods in which a page has rows.
 """
 
 from collections import deque

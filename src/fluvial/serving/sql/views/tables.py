@@ -1,8 +1,8 @@
-"""Lets SQL statements read stored tables: those of ``CREATE TABLE``, whose rows workers keep in files.
+"""Lets SQL statements read stored tables.
 
 A reader takes the files from the workers' checkpoints, and adds the newer records from Kafka. Only a statement that scans such a
-table connects to Kafka, and loads the decoder. A lease keeps workers from deleting replaced files while a long statement reads
-them. `TableLacks` describes records and columns that the table is missing, for warnings.
+table connects to Kafka, and loads the decoder. A "lease", unrelated to that of commands, keeps workers from deleting replaced
+files while a long statement reads them. `TableLacks` describes records and columns that the table is missing, for warnings.
 """
 
 import logging

@@ -1,11 +1,10 @@
 """Provides the current rows of a view without Cassandra, for large scans and searches for keys.
 
-The rows come from two places. The saved rows are files with a compacted copy of the view's result topic up to some offsets, in
-sorted runs. The tail is the later records of that topic, which are kept in memory. Both consist of entries: versions of rows, and
-deletions. A `RowHistory` describes the files and the topic at one moment.
+The rows come from the view's saved rows, and from their tail, which is kept in memory. A `RowHistory` describes the files and the
+result topic at one moment.
 
 `ViewReader` extends the tail at each read, saves it to files when it gets too long, and tells its caller when Cassandra is
-cheaper or the only choice. Saved rows are optional if no recovery depends on them, so readers may write and discard them.
+cheaper or the only choice. Saved rows are "optional" if no recovery depends on them, so readers may write and discard them.
 """
 
 import logging

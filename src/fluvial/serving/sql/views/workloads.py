@@ -1,7 +1,6 @@
 """Decides whether a scan of a view costs less in its saved rows than in Cassandra.
 
-Saved rows are a copy of the view in files, whose entries are versions of rows. Using them also means reading the newer records of
-the view's result topic.
+Using the saved rows also means reading their tail from the view's result topic.
 """
 
 from dataclasses import dataclass
