@@ -1,7 +1,7 @@
 """Runs an `Accumulate`: adds changes to the stored partial results of their groups, without DuckDB.
 
-An `Accumulate` is an aggregate that stores only its output. Partial results are the values, such as counts and sums, from which a
-group's aggregates follow and to which further rows can be added.
+An `Accumulate` is a total that stores only its output. The base class, `SummaryRunner`, reads the previous rows of the changed
+groups, calls `_combine`, and stores the difference.
 """
 
 from collections.abc import Mapping
@@ -50,6 +50,7 @@ class AccumulateRunner(SummaryRunner):
         self._drops_unchanged = isinstance(node, Distinct) or (node.uses_fast_paths and hides_partials)
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
+        """Return the groups with the changes added. Previous groups keep their ids, and groups without rows are dropped."""
         node = self._node
         groups, _ = fold_groups(node.groups, node.partials, previous, changes)
         new_ids = self._logical_partitions.hash_rows(groups[len(previous) :], node.groups, first_seed=1)

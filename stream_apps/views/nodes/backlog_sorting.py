@@ -5,10 +5,8 @@ In the order of the log, each batch would replace rows all over the node's state
     a b c | a b c | a b c       9 lookups, 15 changes of the output, and 3 runs to merge
     a a a | b b b | c c c       3 lookups, 3 changes, and one run that grows at its end
 
-So such input waits on disk until its epoch is complete. No row is published before that anyway.
-
-A scope is the stored rows with the same hash of their lookup columns, such as one group. A run is the sorted changes of one write
-to a store, or of one merge.
+So such input waits on disk until its epoch is complete. No row is published before that anyway. `factory` wraps the runner of
+each node that `can_sort` in a `BacklogSorter`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -65,6 +63,11 @@ class BacklogSorter(RunnerWrapper):
         self._median_scopes = np.full(len(node.inputs), _LEAST_SCOPE)
 
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table | None:
+        """Add the input to a sort on disk if it should wait, and give the inner runner the next sorted portion if one is due.
+
+        New changes go into `_filling`. When no more can follow or that sort is full, it becomes `_draining`, which is read a
+        portion at a time.
+        """
         if not self._has_changes and not (self._is_worth_sorting(inputs) and context.can_wait(self._node)):
             return super().refresh(inputs, context)
         self._add(inputs)
@@ -103,6 +106,7 @@ class BacklogSorter(RunnerWrapper):
         return any(self._node.sorts_few_scopes or self._has_scattered_scopes(side, inputs[side]) for side in sides)
 
     def _has_scattered_scopes(self, side: int, changes: pa.Table) -> bool:
+        """Return whether a batch has many scopes with few rows each, and does not continue the order of the batches before."""
         # The first rows are enough to tell that most batches have few scopes.
         times, scopes = self._find_keys(side, changes[: 2 * MANY_SCOPES])
         if 2 * len(PairIndex(scopes, times).first_rows) < MANY_SCOPES:

@@ -1,4 +1,7 @@
-"""Computes time buckets of a fixed width by division. DuckDB uses a calendar for each row, and keeps no plan for that."""
+"""Computes time buckets of a fixed width by division. DuckDB uses a calendar for each row, and keeps no plan for that.
+
+`Mapper` uses this for expressions such as ``date_trunc('hour', time)``, and leaves the other columns of the `Map` to DuckDB.
+"""
 
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,6 +1,9 @@
-"""Runs a `ClockFilter`. Each advance of the clock starts a sweep: a visit of the stored rows whose condition may have changed.
+"""Runs a `ClockFilter`, which passes on the rows that meet a condition on ``now()``.
 
-A `ClockFilter` is a node that passes on the rows which meet a condition on ``now()``. Its clock is the time of the current epoch.
+The node's clock is the time of the current epoch. A "bound" is an expression of the clock with which rows are compared, such as
+``now() - INTERVAL 1 HOUR``. Each advance of the clock starts a "sweep" (see `sweeping`), which visits the stored rows that a
+bound has crossed. A row is "due" when a bound crosses it. The runner reports when that will happen, so that the worker begins an
+epoch then even without new records.
 """
 
 import math
@@ -85,6 +88,7 @@ class ClockFilterRunner(NodeRunner):
         self._clock = self._clock._replace(target_ms=time_ms)
 
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
+        """Apply the waiting changes at the old time, unless a sweep is under way. Then sweep a portion of the rows."""
         del context  # its statements cannot fail, and no work is worth postponing
         self._waiting.append(inputs[0])
         outputs = [self._sweeper.no_changes]

@@ -1,6 +1,6 @@
 """Computes a `Map` without DuckDB if it only copies or divides columns, as the formulas after a total nearly always do.
 
-A `Map` is a node that filters, extends or multiplies each row on its own. A total is an incremental aggregate by group.
+`Mapper` tries this before it runs the node's statement, which remains the fallback for nulls and overflows.
 """
 
 import re

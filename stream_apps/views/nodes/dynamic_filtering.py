@@ -1,7 +1,7 @@
-"""Runs a `DynamicFilter`. Each change of its second input starts a sweep over the rows between the old and the new bounds.
+"""Runs a `DynamicFilter`, which compares the rows of its first input with bounds from its second, such as a global average.
 
-A `DynamicFilter` is a node that compares the rows of its first input with bounds from its second input, such as a global average.
-A sweep visits the stored rows whose condition may have changed, a part of them at each refresh.
+Each change of the bounds starts a "sweep" (see `sweeping`), which visits the stored rows between the old and the new bounds, a
+portion at each refresh.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,6 @@
 """Drops the stored rows of a node that no change can reach any more. That passes nothing on.
 
-This happens after events have expired. A cutoff says which rows of a store go. A node is dirty while it has changes whose effect
-it has not passed on.
+`NodeRunner.apply_cutoffs` calls this after events have expired. The planner's cutoffs say which rows of each store go.
 """
 
 from collections.abc import Sequence
@@ -35,6 +34,7 @@ def expire_rows(node: Node, stores: Sequence[Store], cutoffs: NodeCutoffs) -> No
 
 
 def _find_unreachable(store: Store, cutoff: Cutoff, rows: pa.Table) -> Mask:
+    """Return which rows before a cutoff no later row reads. A window such as ``lag`` still reads the last ones of each scope."""
     scopes, scope_of_row = np.unique(numbers_of(rows, SCOPE), return_inverse=True)
     needed = Regions.of_scopes(scopes, cutoff.time, cutoff.time)
     for count in cutoff.kept_rows:

@@ -1,7 +1,4 @@
-"""Chooses the runner of each node.
-
-A node is one operation in the plan of a view. Its runner executes it in one partition, and keeps its state.
-"""
+"""Chooses the runner of each node, when a `Dataflow` is created or a resize moves the state of a node."""
 
 from collections.abc import Callable, Mapping
 

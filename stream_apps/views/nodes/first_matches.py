@@ -1,9 +1,8 @@
 """Stores the optional side of an outer join, with the first match of each key at the position `FIRST`.
 
-So one lookup tells whether a key has any row, however many it has. The other rows are ordered by their ids. If the first match is
+`OuterJoinRunner` writes the side that may lack a row for a key, such as the right side of a left join, with `write_matches`. So
+one lookup tells whether a key has any row, however many it has. The other rows are ordered by their ids. If the first match is
 removed, the last of them takes its place: among events, that is the newest, which a sliding window removes last.
-
-A position is the number by which a store orders the rows of one key.
 """
 
 from collections.abc import Sequence
@@ -36,7 +35,10 @@ _NO_ROW = -1
 
 
 def write_matches(store: Store, key: Sequence[str], changes: pa.Table) -> pa.Table:
-    """Apply changes that have the store's columns and no null keys, and return the changes of the stored rows."""
+    """Apply changes that have the store's columns and no null keys, and return the changes of the stored rows.
+
+    A key without a first match gets its last added row as one. If the changes add none, a stored row moves up instead.
+    """
     changes = drop_unchanged(consolidate(changes))
     if not len(changes):
         return changes

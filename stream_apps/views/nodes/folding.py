@@ -1,7 +1,8 @@
 """Runs a `Fold`: adds new events to the stored partial results of their groups, without DuckDB.
 
-A `Fold` aggregates events by key and fixed time bucket. Partial results are the values, such as counts and sums, from which a
-group's aggregates follow and to which further rows can be added.
+A `Fold` aggregates the events of a table by key and fixed time bucket. Its input has the form that `tables.fold_input` describes.
+The runner has a `refresh` of its own. Of `RecomputeRunner`, it uses the store `_output`, and `_replace`, which gives new rows
+their ids, stores them, and returns the difference.
 """
 
 from collections.abc import Mapping

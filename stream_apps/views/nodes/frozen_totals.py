@@ -3,9 +3,8 @@
 A frozen join is one in which expired events keep the matches that they had.
 
 A total needs its input when it loses the row with a maximum, or nearly all of a sum of doubles. Nothing removes an expired row,
-so one *summary* for each group can stand for all of these: the partial results that the total would have of them alone.
-
-A `Total` is an incremental aggregate: counts, sums and extremes by group.
+so one "summary" for each group can stand for all of these: the partial results that the total would have of them alone.
+`apply_cutoffs` adds the expiring rows to these summaries. When `TotalRunner` computes a group again, it starts from them.
 """
 
 from collections.abc import Mapping
@@ -50,6 +49,7 @@ class FrozenTotalRunner(TotalRunner):
                 store.drop_expired(Expiry.before(cutoff.column, cutoff.time))
 
     def _summarize_expired(self, cutoff: Cutoff) -> None:
+        """Add the input rows before a cutoff to the summaries, and drop them. After a failure, both stores are as they were."""
         time = Access(position=cutoff.column)
         expired = (take_rows(rows, positions_of(rows, time) < cutoff.time) for rows in self._input.scan())
         summaries = self._summaries.fork()

@@ -7,8 +7,8 @@ Most expressions are computed row by row beforehand, in a `Map`, and never get h
     an undivided query      is run without the input rows that make it fail
     any other node          its regions are halved, until one group or position remains to be left out
 
-A `Recompute` is a node that runs its SQL statement again over the stored input that has changed. A `Map` is a node that filters,
-extends or multiplies each row on its own. A region is a range of the stored rows of one key.
+`RecomputeRunner` and `DeltaJoinRunner` run their statements through a `FailureIsolator`. What it leaves out is reported as a
+`Failure`, which becomes a dead letter.
 """
 
 from bisect import bisect_left

@@ -2,11 +2,11 @@
 
 A pair is added with the later of its rows, and removed with the first that is removed, so the output need not be stored. That
 requires one batch at a time: the other side must not change until all matches are passed on, which can take several refreshes.
-Equal keys are matched by their hashes. For further conditions, DuckDB finds the indexes of the matching rows. The partners of a
+Equal keys are matched by their hashes. For further conditions, DuckDB finds the indexes of the matching rows. The "partners" of a
 change are the stored rows of the other side that it may match.
 
-A `DeltaJoin` is a join on equal keys that stores only its two inputs. A portion is the bounded amount of work that one refresh
-does.
+Changes wait in `_waiting`. `_start_batch` writes the waiting changes of one side to its store, and moves them to `_started`.
+`_join_portion` then joins that batch step by step, and `JoinProgress` says where the next step begins.
 """
 
 from collections.abc import Mapping, Sequence
@@ -159,6 +159,7 @@ class DeltaJoinRunner(NodeRunner):
         return count_portion_rows(sum(store.row_bytes for store in self.stores))
 
     def _is_due(self, side: int, *, is_backlog: bool) -> bool:
+        """Return whether the waiting changes of a side should be joined now, instead of waiting for `COALESCED_BATCHES`."""
         queue = self._waiting[side]
         return bool(queue) and not (is_backlog and len(queue) < COALESCED_BATCHES and has_removals(queue.peek()))
 
@@ -187,7 +188,11 @@ class DeltaJoinRunner(NodeRunner):
     def _join_portion(
         self, batch: pa.Table, progress: JoinProgress, failures: list[Failure]
     ) -> tuple[pa.Table, JoinProgress]:
-        """Return the next matches of sorted changes, and where to continue."""
+        """Return the next matches of sorted changes, and where to continue.
+
+        It takes as many changes as have a portion of partners together. If the first change alone has more, its partners are read
+        in several steps.
+        """
         side = progress.side
         max_rows = self._portion_rows
         other = self.stores[1 - side]
@@ -235,6 +240,7 @@ class DeltaJoinRunner(NodeRunner):
         failures: list[Failure],
         max_rows: int | None = None,
     ) -> pa.Table:
+        """Return the changes of the output for the matching pairs. With ``max_rows``, raise `LimitExceededError` for too many."""
         if not len(partners):
             return self._empty
         side = progress.side

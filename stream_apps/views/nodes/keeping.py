@@ -1,8 +1,4 @@
-"""Runs `KeptEvents`: stores each event, and passes it on unchanged.
-
-`KeptEvents` is a node that stores events beyond their table's retention. Its frozen state is a second copy that has only the
-expired events. A scope is the stored rows that a lookup finds together.
-"""
+"""Runs `KeptEvents`, which stores each event beyond its table's retention, and passes it on unchanged."""
 
 from collections.abc import Mapping
 

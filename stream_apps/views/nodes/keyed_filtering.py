@@ -1,7 +1,8 @@
 """Runs a `KeyedFilter`. When the bounds of a key move, it only computes the rows between their old and new values again.
 
 A `KeyedFilter` is a semi join that compares a value of each row with bounds: columns of the one row that has the same key in the
-second input.
+second input. `RecomputeRunner` does all the work, and this subclass only narrows the regions that a change of the bounds makes
+dirty.
 """
 
 import numpy as np
@@ -26,6 +27,7 @@ class KeyedFilterRunner(RecomputeRunner):
             return super()._find_affected(store, access, changes)
         scopes = numbers_of(changes, SCOPE)
         keys = group_equal_rows(changes.select(list(dict.fromkeys(access.scope))), scopes, scopes)
+        # The signs of a key cancel out if its bounds were updated, and did not appear or disappear.
         is_replaced = np.bincount(keys.numbers, numbers_of(changes, SIGN)) == 0
         affected = NO_REGIONS
         for bound in self._node.bounds:

@@ -4,9 +4,9 @@ In division 0, before any resize, nodes seed their ids with their partition, and
 too. A resize must change neither. So later divisions use a row's *logical partition* instead: the partition that it would have
 had in division 0.
 
-Most views have a single logical partition, and nothing is computed for them. With several, a gathered node, which has all rows of
-a key, derives the logical partition from that key. The maps and unions before the result may drop the key, so they pass the
-logical partition on in the column `LOGICAL_PARTITION`.
+Most views have a single logical partition, and nothing is computed for them. With several, a gathered node derives the logical
+partition from its key. The maps and unions before the result may drop the key, so they pass the logical partition on in the
+column `LOGICAL_PARTITION`. The dataflow gives each runner a `NodeLogicalPartitions`, with which the runner seeds its ids.
 """
 
 import json

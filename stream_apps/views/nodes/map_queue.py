@@ -1,9 +1,7 @@
 """Runs a `Map` within the limits of a statement: divides changes that exceed them, and leaves out a row that does so alone.
 
-The ids of the rows that are left out are part of the state. So a removal is left out exactly if its addition was, even if a
-release with other limits has added the row.
-
-A `Map` is a node that filters, extends or multiplies each row on its own.
+`Mapper` evaluates the expressions. The ids of the rows that are left out are part of the state. So a removal is left out exactly
+if its addition was, even if a release with other limits has added the row.
 """
 
 from collections.abc import Mapping, Sequence

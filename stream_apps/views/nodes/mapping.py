@@ -1,6 +1,7 @@
 """Evaluates a `Map`: DuckDB filters the changes and computes new columns, and the other columns bypass DuckDB.
 
-A `Map` is a node that filters, extends or multiplies each row on its own.
+A `Map` filters, extends or multiplies each row on its own. `MapRunner` uses a `Mapper` for that, and so does the runner of a
+`Fold` for its filter and arguments. `Mapper.apply` first tries the shortcuts of `buckets`, `sketch_calls` and `copies`.
 """
 
 from collections.abc import Mapping
@@ -118,6 +119,7 @@ class Mapper:
         return [replace(failure, table_row_id=row_id, is_oversized=True) for failure in failures]
 
     def _attach(self, changes: pa.Table, computed: pa.Table, limits: StatementLimits) -> pa.Table:
+        """Add the computed columns to the changes that they belong to. The `ID` of a computed row is the index of its change."""
         numbers = numbers_of(computed, ID)
         if (numbers[1:] < numbers[:-1]).any():
             computed = take_rows(computed, np.argsort(numbers, kind="stable"))
@@ -133,6 +135,10 @@ class Mapper:
         return with_columns(changes, columns)
 
     def _compute(self, rows: pa.Table, errors: dict[int, str], limits: StatementLimits) -> pa.Table:
+        """Return the result of the statement without the rows for which it fails, and add their messages to ``errors``.
+
+        After a failure, a second statement with ``TRY`` finds the failing rows. If it finds none, the rows are halved instead.
+        """
         try:
             return self._workspace.run(self._query, [rows], self._types, limits) if len(rows) else self._empty
         except ExpressionError as error:

@@ -1,7 +1,7 @@
 """Runs a `Merge`: folds the partial results of each changed group, as they were before the changes and as they are after.
 
-A `Merge` combines the aggregates that each partition has computed for a group, and stores only its input. Partial results are the
-values, such as counts and sums, from which a group's aggregates follow and to which further rows can be added.
+A `Merge` combines the partial results that each partition has computed for a group, and stores only its input. The rows before
+the changes give the removal of the group's old result, and the rows after them give its new result.
 """
 
 from collections.abc import Mapping, Sequence

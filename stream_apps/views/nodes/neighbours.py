@@ -2,7 +2,8 @@
 
     SELECT x, lag(x) OVER (PARTITION BY k ORDER BY t, __id) …        becomes        SELECT x, __neighbour0 …
 
-Both statements have the same result, so this rewrite is not part of the plan.
+Both statements have the same result, so this rewrite is not part of the plan. `FailureIsolator` runs the second statement instead
+of the node's own whenever it `accepts` the rows.
 """
 
 from collections.abc import Mapping

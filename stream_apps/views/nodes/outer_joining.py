@@ -1,11 +1,14 @@
 """Runs an `OuterJoin` as an inner join, in which a key without rows on an optional side has a missing row of nulls there.
 
-Missing rows are not stored. One is removed when its key gets a first match (see `first_matches`), and added when that match goes.
-Both give their pairs the same ids, so the first like of a post updates the post's row, and leaves no tombstone:
+A side is "optional" if the result depends on whether it has any row for a key, like the right side of a left join. Missing rows
+are not stored. One is removed when its key gets a first match (see `first_matches`), and added when that match goes. Both give
+their pairs the same ids, so the first like of a post updates the post's row, and leaves no tombstone:
 
     +like       becomes     −missing +like      and yields      −(post, null) +(post, like)
 
-A semi join yields only the pairs with first matches, and an anti join those with missing rows.
+A semi join yields only the pairs with first matches, and an anti join those with missing rows. `DeltaJoinRunner` supplies the
+queues, the stores and the loop over portions. This subclass changes how a batch is stored (`_store_batch`) and how its pairs
+become rows (`_join`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -95,7 +98,10 @@ class OuterJoinRunner(DeltaJoinRunner):
         return batch
 
     def _add_missing_rows(self, side: int, changes: pa.Table) -> pa.Table:
-        """Return a sorted batch, in which each change of a first match is an update."""
+        """Return a sorted batch, in which each change of a first match is an update.
+
+        A first match that is only added or only removed gets a missing row with the opposite sign.
+        """
         if self._is_filter:
             changes = take_rows(changes, numbers_of(changes, POSITION) == FIRST)
         is_first = numbers_of(changes, POSITION) == FIRST

@@ -1,9 +1,7 @@
-"""Narrows the rows that a join stores, without losing a value.
+"""Narrows the rows that `DeltaJoinRunner` stores, without losing a value.
 
 Arrow gives every decimal 16 bytes, although one of up to 18 digits fits into 8. And the scope of a single integer key is that
 key itself, so the key needs no column of its own.
-
-A scope is the number by which a store finds the rows of a key; usually, it is a hash.
 """
 
 import numpy as np

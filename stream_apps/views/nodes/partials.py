@@ -1,7 +1,7 @@
 """Counts, sums, extremes and variances with the meaning that they have in DuckDB, by numpy's compiled loops.
 
-Partial results are the values, such as counts and sums, from which a group's aggregates follow and to which further rows can be
-added. To fold rows is to add them to these results. The nodes that aggregate without DuckDB use these functions.
+The runners of totals and merges use these functions to aggregate without DuckDB. To "fold" rows is to add them to the partial
+results of their groups. `fold_groups` finds the group of each change, and calls `fold_partial` for each column of results.
 """
 
 from collections.abc import Mapping, Sequence, Set
@@ -114,6 +114,7 @@ def fold_spread(variance: Partial, previous: Sequence[pa.Array], rows: pa.Table,
 
 
 def _fold_values(function: str, previous: pa.Array, groups: I64, values: pa.Array, signs: I64 | int) -> pa.Array:
+    """Add values without nulls to the sum, minimum or maximum of their groups. A group that never had a value stays null."""
     had_values = find_valid(previous)
     has_values = had_values.copy()
     has_values[groups] = True

@@ -1,6 +1,8 @@
 """Builds and reads quantile sketches in NumPy's loops. The results are exactly those of the SQL in `sketch_macros`.
 
-A sketch is a list of entries. Each entry has a slot, which stands for a narrow range of values, and a count of such values.
+A quantile sketch is a list of integers, its "entries". The high bits of an entry have a "slot", which stands for a narrow range
+of values, and the low bits have the count of such values. `ReduceRunner` builds sketches with `fold_sketches`, and `SketchCalls`
+reads them for a `Map` with `QuantileSketches`.
 """
 
 import math

@@ -1,7 +1,8 @@
 """Runs `Leaders`, a top N of events. It ranks new rows together with the stored top rows, and forgets all that do not qualify.
 
-A scope is the stored rows with the same hash of their lookup columns, such as one group. A position is the number by which the
-store orders these rows.
+The base class, `SummaryRunner`, stores the output and calls `_take_portion`, `_combine` and `_limit_scopes` in this order. A
+scope is one partition of the ranking, and a row's position follows the first column of its ``ORDER BY`` if that is a number or a
+time.
 """
 
 from collections.abc import Mapping
@@ -36,6 +37,7 @@ from fluvial.stream_apps.views.storage.workspace import MEMORY_HINT, Workspace, 
 
 # The id that a row has in the input. It decides ties, and stands for the row's values, which never change.
 SOURCE_ID = "__source"
+# The index of a row among those that are being ranked.
 _NUMBER = "__number"
 
 
@@ -90,6 +92,7 @@ class AppendOnlyTopNRunner(SummaryRunner):
         return take_rows(changes, is_due)
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
+        """Return the new top rows of the changed scopes, from their previous top rows and the added rows."""
         parts = [with_columns(previous, {ID: previous[SOURCE_ID]}), changes]
         rows = concat_rows([part.select(self._input_columns) for part in parts])
         ranked = self._rank(rows)
@@ -124,7 +127,11 @@ class AppendOnlyTopNRunner(SummaryRunner):
         return take_rows(rows, is_fitting)
 
     def _rank(self, rows: pa.Table) -> pa.Table:
-        """Return the indexes of the rows that qualify, with their ranks."""
+        """Return the indexes of the rows that qualify, with their ranks.
+
+        Positions first narrow the rows down to the contenders. A group whose contenders all have different positions is numbered
+        here, and the others go to the node's statement.
+        """
         if not self._access.head:
             return self._run_statement(rows, np.arange(len(rows)))
         contenders, groups, positions = self._find_contenders(rows)

@@ -3,9 +3,8 @@
 If output rows read one row back, as ``lag`` does, and a scope has rows at 10, 20, 30 and 40, then a new row at 25 makes 25…30
 dirty: the reach is mirrored. Recomputing that region reads 20…30.
 
-A scope is the stored rows with the same hash of their lookup columns, such as one group. A position is a number that orders the
-rows of one scope, often their time. A region is a range of positions within one scope. A region is dirty if its output must be
-computed again.
+The runners of `Recompute` nodes and joins use `find_affected` for the first step, and `find_needed` for the second. A region is
+"dirty" if its output must be computed again.
 """
 
 from collections.abc import Mapping

@@ -2,9 +2,9 @@
 
 A late event, an update and a deletion are all just changes. The stored output says what has to be removed.
 
-A `Recompute` is a node that stores its inputs and its output, and has a SQL statement that computes one from the other. A scope
-is the stored rows with the same hash of their lookup columns, such as one group. A position is a number that orders the rows of
-one scope, often their time. A region is a range of positions within one scope.
+A refresh has three steps. It writes the changes to the stores of the inputs, and adds the regions of output that they affect to
+``dirty``. `_recompute_dirty` then chooses a portion of the dirty regions, and finds the input that these need (see `reach`).
+Finally, `_compute` runs the node's SQL statement over that input, and `_replace` stores and returns the difference.
 """
 
 from collections.abc import Mapping, Sequence
@@ -126,7 +126,9 @@ class RecomputeRunner(NodeRunner):
         # The totals whose statement has failed. They have no row to update, so their next change recomputes them.
         self._failed = NO_REGIONS
         self.oversized = NO_REGIONS
+        # The scopes in which two keys have the same hash. `widen` extends a region of such a scope to the whole scope.
         self._shared = SharedScopes()
+        # Whether a reach is a number of rows, which the rows of another key in the scope would falsify.
         self._counts_rows = any(access.head or access.before.rows or access.after.rows for access in node.accesses)
         self._memory_mb = INITIAL_MEMORY_MB
         self._credit = 0
@@ -205,10 +207,12 @@ class RecomputeRunner(NodeRunner):
         return max(sum(store.row_bytes for store in self.stores[:-1]), 1)
 
     def _observe_keys(self, rows: pa.Table, access: Access) -> None:
+        """Note the keys of rows that were written or read. A scope that turns out to have two keys becomes dirty as a whole."""
         if self._counts_rows and access.scope and len(shared := self._shared.observe(rows, access.scope)):
             self.dirty |= shared
 
     def _retry_failed(self, changed_scopes: I64) -> None:
+        """Make the failed and oversized regions of the changed scopes dirty, because a change may have removed the cause."""
         if len(self._failed):
             has_changed = is_among(self._failed.scopes, changed_scopes)
             self.dirty |= self._failed[has_changed]
@@ -231,6 +235,7 @@ class RecomputeRunner(NodeRunner):
         return needed, costs
 
     def _recompute_dirty(self, max_rows: int, context: RefreshContext) -> pa.Table:
+        """Compute the dirty regions that read about ``max_rows`` rows, beginning after the scope of the last refresh."""
         needed, costs = self._plan_reads()
         if context.is_backlog and costs.sum() > self._credit and len(self.dirty) <= MAX_DIRTY_REGIONS:
             return self._output.empty
@@ -285,6 +290,7 @@ class RecomputeRunner(NodeRunner):
         return self._leave_out(region)
 
     def _leave_out(self, region: Regions) -> pa.Table:
+        """Note a region as oversized, and return the removals of its output."""
         self.oversized |= region
         return self._replace(self._output.read(region), [])
 
@@ -298,6 +304,7 @@ class RecomputeRunner(NodeRunner):
 
     @property
     def _fitting_rows(self) -> int:
+        """The most rows that it reads for one region. A region that needs more and cannot be divided is left out."""
         return max(2 * count_portion_rows(self._row_bytes), self._scope_bytes // self._row_bytes)
 
     def _find_needed(self, regions: Regions) -> list[Regions]:

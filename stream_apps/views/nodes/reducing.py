@@ -2,10 +2,10 @@
 
 The node's statement defines the partial results, and computes them for a few rows. For many rows, and for sketches, NumPy's loops
 are several times as fast. They add doubles in the statement's order. DuckDB then only builds the sort keys of the rows that can
-be picked. A pick is an aggregate such as ``arg_max``, whose value comes from a single row of its group.
+be picked. A "pick" is an aggregate such as ``arg_max``, whose value comes from a single row of its group.
 
-A `Reduce` is an aggregate that stores only its output. Partial results are the values, such as counts and sums, from which a
-group's aggregates follow and to which further rows can be added.
+A `Reduce` is a total that stores only its output. The base class, `SummaryRunner`, reads the previous rows of the changed groups,
+calls `_combine`, and stores the difference.
 """
 
 from collections.abc import Mapping

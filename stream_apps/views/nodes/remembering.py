@@ -3,7 +3,8 @@
 Nothing can make a user's function deterministic. If a removal called it again, another answer or an exception would leave a wrong
 amount in a total for ever.
 
-A `Map` is a node that filters, extends or multiplies each row on its own.
+`MapRunner` divides the changes into portions, and calls `_apply` for each. Additions go to the functions (`_call`), and removals
+to the store (`_recall`).
 """
 
 from collections.abc import Mapping

@@ -1,9 +1,7 @@
 """The protocol by which a dataflow runs every kind of node.
 
-A node is one operation in the plan of a view, and its runner executes it in one partition. At each refresh, the dataflow gives a
-runner the changes of its inputs, and gets the changes of its output. A runner keeps rows in stores (sorted files), and leaves
-work beyond one portion, the limit of a refresh, in queues. A node is dirty while it has changes whose effect it has not passed
-on.
+At each refresh, the dataflow gives a runner the changes of its inputs, and gets the changes of its output. A runner keeps rows in
+stores, and leaves work beyond one portion in queues. The methods named ``adopt_…`` serve commands that move state to other tasks.
 """
 
 import math
@@ -106,6 +104,7 @@ class NodeRunner:
         return stored
 
     def _select_output(self, rows: pa.Table) -> pa.Table:
+        """Return rows with only the columns that the node passes on: `ID`, `SIGN`, its own, and any logical partition."""
         return self._logical_partitions.attach(rows).select(self._output_columns)
 
     @property

@@ -1,7 +1,9 @@
 """Runs a `RunningWindow`: computes the rows from the earliest change on, and takes the rest from the output before it.
 
-A `RunningWindow` is a node for window functions over all earlier rows, such as running totals. A scope is the stored rows of one
-window partition. Output is dirty if it must be computed again, which happens in bounded portions.
+A `RunningWindow` computes window functions over all earlier rows, such as running totals. A scope is one partition of the window.
+The base class, `RecomputeRunner`, stores input and output, tracks the dirty regions, and calls `_compute` for a portion of them.
+It would read each scope from its start. This runner gives the statement the last output row before a region instead, whose values
+the statement continues.
 """
 
 from collections.abc import Mapping, Sequence
@@ -39,13 +41,16 @@ class RunningWindowRunner(RecomputeRunner):
     ) -> None:
         super().__init__(node, types, workspace, logical_partitions)
         self._input = self.stores[0]
+        # A long region can be cut into portions, because each portion only needs the row before it.
         self._divisible = [self._input]
         self._counts_rows = True
 
     def _find_needed(self, regions: Regions) -> list[Regions]:
+        """Return the input that some dirty regions need: only their own rows, or the whole scope if two keys share its hash."""
         return [self._shared.widen(regions)]
 
     def _compute(self, regions: Regions, needed: Sequence[Regions], max_rows: int, context: RefreshContext) -> pa.Table:
+        """Replace the output in some regions, continuing from the output row before each, and return the difference."""
         del needed, max_rows, context  # the statement cannot fail, and only adds numbers to each row
         [access] = self._node.accesses
         computed = self._shared.widen(regions).merged()
@@ -54,6 +59,8 @@ class RunningWindowRunner(RecomputeRunner):
         )
         preceding = self._output.read(before).select([*KEY_COLUMNS, *self._values])
         rows = self._input.read(computed)
+        # The preceding row may belong to another key with the same hash. Such a scope then becomes dirty as a whole, and from
+        # then on `self._shared` widens its regions to all positions (see `shared_scopes`).
         self._observe_keys(rows, access)
         self._observe_keys(preceding if set(access.scope) <= set(self._values) else self._input.read(before), access)
         rows = self._add_logical_partitions(self._workspace.run(self._query, [rows, preceding], self._types), [rows])

@@ -4,7 +4,7 @@ Statements compare the keys themselves. But "one row before" or "the first three
 key, so a shared scope is always computed as a whole. As long as the changes of a scope and all rows read for them have one key,
 no row of another key has been counted.
 
-A scope is the stored rows whose keys have the same hash. Nodes read and compute their rows by scope.
+`RecomputeRunner` and its subclasses show a `SharedScopes` all rows that they write or read, and let it widen their regions.
 """
 
 from collections.abc import Sequence

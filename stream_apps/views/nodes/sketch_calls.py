@@ -2,8 +2,7 @@
 
 sketch_quantile(s, 1 / sketch_count(s))       becomes     count = …,  fraction = 1 / count,  slot = …,  __middle_of_slot(slot)
 
-A `Map` is a node that filters, extends or multiplies each row on its own. A sketch is a list of entries, each with a slot (a
-narrow range of values) and a count.
+`Mapper` first adds the counts and slots as columns, with NumPy (see `quantiles`), and then runs the rewritten node over them.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,4 @@
-"""Runs the nodes that neither compute nor store anything: scans, the receiving ends of exchanges, and unions.
-
-A scan reads a table or another view. An exchange repartitions rows through the shuffle topic.
-"""
+"""Runs the nodes that neither compute nor store anything: scans, the receiving ends of exchanges, and unions."""
 
 from collections.abc import Sequence
 

@@ -1,10 +1,8 @@
-"""Nodes whose next output follows from their previous output and the changes, so that they store no input.
+"""The base class of the runners that store no input, because their next output follows from the previous one and the changes.
 
-A maximum or a top N cannot take a row back. The planner therefore only uses them for rows that only an erasure or DELETE removes,
-and that can be read again from an earlier store in the same partition. A removal makes its scope stale, until the scope has been
-computed again from that store.
-
-A scope is the stored rows with the same hash of their lookup columns, such as one group.
+Its subclasses run `Accumulate`, `Reduce` and `Leaders`. A maximum or a top N cannot take a row back. The planner therefore only
+uses them for rows that only an erasure or DELETE removes, and that can be read again from an earlier store in the same partition.
+A removal makes its scope "stale", until the scope has been computed again from that store.
 """
 
 from abc import abstractmethod
@@ -96,6 +94,7 @@ class SummaryRunner(NodeRunner):
         return with_columns(changes, {SCOPE: scopes_of(changes, access), POSITION: positions})
 
     def _drop_stale(self, changes: pa.Table) -> pa.Table:
+        """Note the scopes with removals as stale, and return the changes of the scopes that are not stale."""
         if self._can_subtract or not (len(self._stale_scopes) or has_removals(changes)):
             return changes
         scopes = numbers_of(changes, SCOPE)

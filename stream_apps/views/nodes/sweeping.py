@@ -1,7 +1,8 @@
 """Filters rows by a comparison with bounds that move: the clock, or a global value.
 
-Only the rows between the old and the new value of a bound can enter or leave. A *sweep* visits these rows, a portion at each
-refresh. Changes must wait meanwhile, because their rows may lie before or after the point that the sweep has reached.
+Only the rows between the old and the new value of a bound can enter or leave. A "sweep" visits these rows, a portion at each
+refresh. Changes must wait meanwhile, because their rows may lie before or after the point that the sweep has reached. The runners
+of `ClockFilter` and `DynamicFilter` hold these changes, and each owns a `Sweeper`.
 """
 
 from collections.abc import Mapping, Sequence

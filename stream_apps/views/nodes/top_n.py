@@ -1,12 +1,13 @@
 """Runs a `TopN` by recomputing its changed scopes. It keeps a shortlist for each scope whose first rows are expensive to find.
 
 Positions follow only the first column of the order, and only if that is a number or a time. So finding the first rows reads all
-rows that tie in this column, and the stored removals before them. A shortlist is a copy of the first rows in the complete order,
-with some rows to spare. A new row joins the shortlist if it precedes the last listed row. The scope is only read again when the
-spare rows have been removed.
+rows that tie in this column, and the stored removals before them. A "shortlist" is a copy of the first rows in the complete
+order, with some rows to spare. A new row joins the shortlist if it precedes the last listed row. The scope is only read again
+when the spare rows have been removed.
 
-A scope is the stored rows with the same hash of their lookup columns, such as one group. A position is the number by which the
-store orders these rows.
+The base class, `RecomputeRunner`, computes the dirty scopes from the rows that `_find_needed` names, which are the shortlist if a
+scope has one. `_plan_reads` creates shortlists, and `_write_input` keeps them up to date. Calls of `_observe_keys` and `_shared`
+handle two keys with the same hash, as `shared_scopes` explains.
 """
 
 from collections.abc import Mapping, Sequence
@@ -128,6 +129,7 @@ class TopNRunner(RecomputeRunner):
         return shortlist
 
     def _update_shortlists(self, changes: pa.Table) -> None:
+        """Apply changes to the shortlists of their scopes. A list that no longer reaches beyond the top N is dropped."""
         scopes = np.unique(numbers_of(changes, SCOPE))
         old = self._input.read(Regions.of_scopes(scopes, _SHORTLIST, _SHORTLIST))
         self._observe_keys(old, self._access)

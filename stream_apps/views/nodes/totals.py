@@ -1,6 +1,8 @@
 """Runs a `Total`: adds the changes to the previous output, and only reads a group's rows if that is not enough.
 
-A `Total` is an incremental aggregate: counts, sums and extremes by group.
+The base class, `RecomputeRunner`, stores the input, and offers each batch of changes to `_update_directly`. The node's statement
+marks a group as `IS_STALE` if the changes are not enough, for example because its maximum was removed. Such a group becomes
+dirty, and the base class computes it again from its stored rows.
 """
 
 from collections.abc import Sequence
@@ -42,6 +44,7 @@ class TotalRunner(RecomputeRunner):
     _node: Total
 
     def _update_directly(self, changes: pa.Table) -> pa.Table:
+        """Add changes to the stored totals, and return the changes of the output. Dirty groups are left to be computed again."""
         if len(self.dirty):
             changes = take_rows(changes, ~is_among(numbers_of(changes, SCOPE), self.dirty.scopes))
         if not len(changes):
@@ -62,6 +65,7 @@ class TotalRunner(RecomputeRunner):
 
     @cached_property
     def _has_only_sums(self) -> bool:
+        """Whether the node has sums of doubles, and otherwise only counts and sums that NumPy can compute."""
         node = self._node
         explained = {*KEY_COLUMNS, IS_STALE, *node.groups, *node.partials}.union(*node.double_sums.values())
         if not explained.issuperset(node.select) or not all(can_be_scope(self._types[one]) for one in node.groups):
