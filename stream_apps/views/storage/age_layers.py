@@ -1,16 +1,14 @@
 """Drops expired rows from runs that are not sorted by time, without rewriting whole runs each time the horizon advances.
 
-If keys are hashes, every page of a run has some of its oldest rows. So a step that must rewrite two neighbouring pages divides
-their rows by time instead of by key. The run then has two layers, and the next steps leave the newer one alone:
+If keys are hashes, every page of a run has some of its oldest rows. So an expiry step (`Store.drop_expired`) that must rewrite
+two neighbouring pages divides their rows by time instead of by key. The run then has two layers, and the next steps leave the
+newer one alone:
 
     keys a-m, days 1-100                 keys a-z, days 2-50
     keys n-z, days 1-100     become      keys a-z, days 51-100
 
 The older layer is halved again at the next step, and so on. A row is thus copied a logarithmic number of times, and still goes at
 the step at which it expires. The run has the same rows as without layers, so counts, merges and all output are the same too.
-
-A run is the sorted changes of one write to a store, or of one merge. A page is a part of a run: one segment (immutable rows, in
-memory or in a file) with statistics of its rows. The horizon is the time before which a table's events have expired.
 """
 
 from collections.abc import Callable, Sequence

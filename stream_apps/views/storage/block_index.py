@@ -1,6 +1,6 @@
-"""The index by which a lookup reads only some *blocks* of a compressed file. A block is one data page of each Parquet column.
+"""The index by which a lookup reads only some "blocks" of a compressed file. A block is one data page of each Parquet column.
 
-The index lies before the footer, where other readers of Parquet do not look. A leaf is a column of Parquet.
+The index lies before the footer, where other readers of Parquet do not look. A "leaf" is a column of Parquet.
 
     `_Header`
     int64[2, blocks]                the first scope and position of each block
@@ -9,10 +9,8 @@ The index lies before the footer, where other readers of Parquet do not look. A 
     uint8[]                         a Bloom filter of the scopes
     `_TRAILER`
 
-The index only saves work. A file without an index, or with another magic number, is read whole.
-
-A compressed file holds a segment: immutable rows of a store. Stored rows are sorted by a key of three numbers: the scope (a hash
-of the lookup columns), the position (often a time) and the id. A region is a range of positions within one scope.
+The index only saves work. A file without an index, or with another magic number, is read whole. `block_reader` uses it for
+lookups in the segments of a store.
 """
 
 import struct

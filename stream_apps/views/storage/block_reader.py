@@ -4,9 +4,8 @@ Lookups read single blocks until their total cost equals the cost of decoding th
 there is room. So a rare lookup decodes no whole file, frequent lookups soon decode nothing, and a state that exceeds the cache
 does not keep displacing its own files.
 
-A segment is an immutable batch of rows, in memory or in a file. A decoded copy is an Arrow stream in the disk cache, which can be
-searched directly. A block is a part of a compressed (Parquet) file that a lookup can read alone. A lookup asks for regions:
-ranges of the keys by which the rows are sorted.
+A "decoded copy" is an Arrow stream in the disk cache, which can be searched directly. A "block" is a part of a compressed
+(Parquet) file that a lookup can read alone. A `Page` turns to this module when it finds no decoded rows.
 """
 
 import logging

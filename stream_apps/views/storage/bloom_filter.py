@@ -1,6 +1,6 @@
 """Bloom filters of 64-bit numbers. Files store them, so the bits of a number must never change.
 
-A lookup uses the filter of a file to skip the keys that the file certainly lacks.
+`block_index` stores a filter of the scopes in a file, so that a lookup skips the scopes that the file certainly lacks.
 """
 
 import numpy as np

@@ -14,9 +14,8 @@ that were last read from each file, because a node often counts the rows of its 
 
 No method waits for room. Only a checkpoint frees room, and a checkpoint waits for the current batch, so that would deadlock.
 
-A segment is an immutable batch of a store's rows. Its decoded copy is an Arrow stream, and its compressed copy the file that a
-checkpoint uploads. A run is the sorted changes of one write to a store, or of one merge. A sealed run is no longer merged with
-newer ones. A block is a part of a compressed (Parquet) file that a lookup can read alone.
+A segment's "decoded" copy is an Arrow stream, and its "compressed" copy the file that a checkpoint uploads. A "sealed" run is no
+longer merged with newer ones. A "block" is a part of a compressed (Parquet) file that a lookup can read alone.
 """
 
 import hashlib

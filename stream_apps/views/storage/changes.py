@@ -3,8 +3,8 @@
 An update is the removal of the old row, with all its values, followed by the addition of the new one. So for one id, additions
 and removals alternate.
 
-The functions here read, select, measure and combine such tables for stores and nodes. Stored rows are sorted by a key of three
-numbers: the scope (a hash of the lookup columns), the position (often a time) and the id.
+The functions here read, select, measure and combine such tables for stores and nodes. The "key" of a stored row is its scope,
+position and id.
 """
 
 from collections.abc import Callable, Mapping, Sequence

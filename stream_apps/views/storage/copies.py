@@ -1,7 +1,7 @@
 """Local copies of segments. A file is deleted with its object, so an eviction never takes it away from a reader.
 
-A segment is an immutable batch of rows, in memory or in a file. A copy is either decoded (an Arrow stream, which can be searched
-directly) or compressed (the file that a checkpoint uploads). The disk cache decides which copies exist.
+A copy is either decoded (an Arrow stream, which can be searched directly) or compressed (the file that a checkpoint uploads). The
+disk cache decides which copies exist.
 """
 
 import ctypes

@@ -1,4 +1,4 @@
-"""Compares the values of rows. Hashes only find the candidates: different keys with one hash are rare, but they occur."""
+"""Groups rows by equal values, for nodes and tables. Hashes only find the candidates: rarely, different keys have one hash."""
 
 import numpy as np
 import pyarrow as pa

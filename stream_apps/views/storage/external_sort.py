@@ -1,10 +1,7 @@
 """An external merge sort of changes: each batch becomes a sorted run on disk, and all runs are read once, in portions.
 
 Each worker may cut its files differently, but the portions decide what is published, and must be the same everywhere. So a
-portion ends at a key from a sample of the input, which depends only on the batches.
-
-A portion is the bounded amount of work that one refresh does. Stored rows are sorted by a key of three numbers: the scope (a hash
-of the lookup columns), the position (often a time) and the id.
+portion ends at a key from a sample of the input, which depends only on the batches. `BacklogSorter` sorts a node's input with it.
 """
 
 from collections.abc import Sequence

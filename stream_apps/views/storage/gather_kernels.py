@@ -1,7 +1,10 @@
-"""The compiled loops of `gathering`.
+"""The compiled loops with which `gathering` copies selected rows out of an Arrow column that has several chunks.
 
-Numba cannot take any number of arrays cheaply, so these get the addresses of the chunks of a column. The origin of a chunk is
+Numba cannot take any number of arrays cheaply, so these get the addresses of the chunks of a column. The "origin" of a chunk is
 where row 0 of the whole column would be, if the chunk reached back that far. ``chunks`` has the chunk of each of ``rows``.
+
+`find_chunks` runs once for all columns. A column of fixed width then needs only `gather_values`. For texts and lists,
+`locate_spans` first computes the new offsets, from which the caller allocates the buffer that `gather_spans` fills.
 """
 
 import numpy as np
@@ -17,7 +20,10 @@ _PREFETCHED_ROWS: int = 16
 
 @kernel
 def find_chunks(rows: I64, ends: I64, chunk_of_block: I64, chunks: NDArray[np.int32]) -> bool:
-    """Fill ``chunks``, given the row after each chunk. Return whether all rows exist."""
+    """Write the chunk of each of ``rows`` into ``chunks``, and return False if a row is out of range.
+
+    ``ends`` has the row after each chunk, and ``chunk_of_block`` the chunk of the first of every 2 ** `BLOCK_BITS` rows.
+    """
     row_count = ends[-1]
     for number in range(len(rows)):
         row = rows[number]

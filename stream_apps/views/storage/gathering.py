@@ -1,7 +1,7 @@
 """Takes many rows of a table with one copy of each value.
 
 Arrow would first concatenate the chunks of a column, and then append each text to a growing buffer. Columns with nulls, booleans
-or deeper nesting are still left to it.
+or deeper nesting are still left to it. `changes.take_rows` uses this module when that pays.
 """
 
 from collections.abc import Sequence

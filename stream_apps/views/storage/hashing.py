@@ -1,8 +1,4 @@
-"""Hashes and positions of Arrow values. Checkpoints and tables store them, so they must never change.
-
-Stores sort rows by a scope (a hash of the columns by which they are looked up) and a position (a number that orders the rows of
-one scope, often their time). The ids of rows are hashes too.
-"""
+"""The scopes, positions and ids of rows, computed from Arrow values. Nodes and tables store them, so they must never change."""
 
 from collections.abc import Iterable, Sequence
 

@@ -1,4 +1,23 @@
-"""Compiled loops over the sort keys of stored rows (scope, position and id, as int64 arrays), and of `PairIndex`."""
+"""Compiled loops that sort, search and hash the keys of stored rows, for stores, lookups and the runners of nodes.
+
+A "key" is a row's scope, position and id, and `Keys` has an int64 array for each of the three. No loop moves rows: they return
+indexes of rows, which the caller then takes. The loops form four groups.
+
+Sorting: `sort_keys` merges the input if it has few "stretches", which are parts that are sorted already. Otherwise,
+`_prefix_keys` packs the high bits of each key and the row's index into one word, NumPy sorts these words, and `_sort_ties` orders
+the rows with equal prefixes. `sort_net_changes` also drops the changes that cancel each other, as each write and read of a store
+must.
+
+Searching: for each page, `lookups` calls `narrow_regions` to find the regions that the page may have, and then `find_few_hits` or
+`find_many_hits`. A "hit" is the index of a region, and the begin and end of its rows in the page. `list_hit_rows`,
+`add_hit_counts` and `cut_long_hits` use the hits to read, count and shorten regions. Regions are passed as int64[3, regions],
+with the scope, the first position and the last position of each.
+
+Grouping: `insert_pairs` and `find_pairs` are the hash table of `PairIndex`. It uses linear probing, and each slot has the first
+row with a pair, or −1 if it is free.
+
+Hashing: `mix_into` and `mix_strings_into` add one column to the hashes of rows, for `hashing`.
+"""
 
 import numpy as np
 from numpy.typing import NDArray
@@ -127,6 +146,7 @@ def _are_ascending(scopes: I64, positions: I64, ids: I64) -> bool:
 
 @inlined
 def _has_many_stretches(scopes: I64, positions: I64, ids: I64) -> bool:
+    """Return whether the keys have so many rows and sorted stretches that NumPy's sort is faster than merging these."""
     descents = 0
     for row in range(len(ids) - 1 if len(ids) > _FEW_ROWS else 0):
         descents += _is_less(scopes[row + 1], positions[row + 1], ids[row + 1], scopes[row], positions[row], ids[row])
@@ -137,7 +157,11 @@ def _has_many_stretches(scopes: I64, positions: I64, ids: I64) -> bool:
 
 @kernel
 def _prefix_keys(scopes: I64, positions: I64, ids: I64, row_bits: int, rows: I64) -> bool:
-    """Put the high bits of the first key that varies before the number of each row, unless there are few sorted stretches."""
+    """Pack a prefix of each key above the ``row_bits`` bits of its index in ``rows``, and return whether that was done.
+
+    The prefix is the high bits of the scope. If all scopes are equal, the position is used, and then the id. Nothing is done if
+    the keys are all equal or have few sorted stretches.
+    """
     if not _has_many_stretches(scopes, positions, ids):
         return False
     for numbers in (scopes, positions, ids):
@@ -157,6 +181,7 @@ def _prefix_keys(scopes: I64, positions: I64, ids: I64, row_bits: int, rows: I64
 
 @allocating
 def _merge_sort(scopes: I64, positions: I64, ids: I64, order: I64) -> I64:
+    """Return the row indexes ``order`` sorted stably by key. It merges sorted stretches in pairs, and may overwrite ``order``."""
     count = len(order)
     merged = np.empty(count, np.int64)
     bounds = np.zeros(count + 2, np.int64)
@@ -207,7 +232,7 @@ def _insertion_sort(scopes: I64, positions: I64, ids: I64, order: I64, begin: in
 
 @inlined
 def _is_tie_sorted(scopes: I64, positions: I64, ids: I64, row_mask: int, order: I64, begin: int, end: int) -> bool:
-    """Most are, because the rows of a scope arrive in their order."""
+    """Return whether the rows with one prefix are sorted already. Most are, because the rows of a scope arrive in their order."""
     for place in range(begin + 1, end):
         ahead = order[non_negative(min(place + _PREFETCHED_ROWS, len(order) - 1))] & row_mask
         prefetch(scopes, ahead, 0)
@@ -222,7 +247,10 @@ def _is_tie_sorted(scopes: I64, positions: I64, ids: I64, row_mask: int, order: 
 
 @allocating
 def _sort_ties(scopes: I64, positions: I64, ids: I64, row_bits: int, max_rows: int, order: I64) -> I64:
-    """Remove sorted prefixes, and sort the rows that had the same. Return the begin and end of each tie with more rows."""
+    """Strip the prefixes from the sorted words in ``order``, and sort each "tie": the rows that had the same prefix.
+
+    Ties of more than ``max_rows`` rows are left to the caller. The result has the begin and end of each of these.
+    """
     large_ties = np.empty((len(order) // (max_rows + 1), 2), np.int64)
     row_mask = (1 << row_bits) - 1
     count = 0
@@ -282,7 +310,7 @@ def _merge_net_changes(scopes: I64, positions: I64, ids: I64, is_removal: Mask) 
 
 @allocating
 def gather_keys(keys: I64, rows: I64) -> tuple[I64, int]:
-    """Return the keys of some rows as int64[3, rows], and their count of removals. ``keys`` also have the signs."""
+    """Return the keys of some rows as int64[3, rows], and how many are removals. The fourth row of ``keys`` has the signs."""
     gathered = np.empty((3, len(rows)), np.int64)
     removals = 0
     for number in range(len(rows)):
@@ -342,7 +370,11 @@ def locate_regions(scopes: I64, positions: I64, regions: I64) -> tuple[I64, I64]
 
 @allocating
 def find_net_rows(keys: I64, page_bounds: I64, regions: I64) -> I64 | None:
-    """Return the rows that remain in regions, or None if these overlap. ``keys`` are those of consecutive pages, with signs."""
+    """Return the indexes of the rows in some regions that no removal cancels, sorted by key, or None if the regions overlap.
+
+    This is a whole lookup in a few small pages. ``keys`` is int64[4, rows], with the keys and signs of one page after the other,
+    and ``page_bounds`` says where each page begins and ends.
+    """
     scopes, positions, ids, signs = keys[0], keys[1], keys[2], keys[3]
     rows = np.empty(len(ids), np.int64)
     is_removal = np.zeros(len(ids), np.bool_)
@@ -371,7 +403,7 @@ def _misses_positions(regions: I64, number: int, least: int, greatest: int) -> b
 
 @brief_kernel
 def narrow_regions(regions: I64, first_scope: int, last_scope: int, least: int, greatest: int) -> tuple[int, int]:
-    """Return the first of ascending regions that touches ranges of scopes and positions, and the first after these scopes."""
+    """Return the range of ascending regions that a page may have, given its first and last scope and its extreme positions."""
     scopes = regions[0]
     first = _count_less(scopes, scopes, scopes, first_scope, _LEAST_ID, _LEAST_ID, 0)
     while first < len(scopes) and scopes[first] <= last_scope and _misses_positions(regions, first, least, greatest):
@@ -464,6 +496,8 @@ def mark_slots(firsts: I64, lasts: I64, slot_bits: int, bitmap: U8) -> tuple[int
     """Set the bit of the slot in which each of at least one range begins. The size of the bitmap is a power of two.
 
     Return the least and the greatest position, and the most slots that a range touches.
+
+    `runs` keeps such a bitmap for each page, so that lookups can skip the page. Here, a slot is 2 ** ``slot_bits`` positions.
     """
     least = firsts[0]
     greatest = lasts[0]
@@ -497,7 +531,10 @@ def _probe(slots: NDArray[np.int32], hashes: I64, times: I64, hashed: int, time:
 
 @allocating
 def insert_pairs(slots: NDArray[np.int32], hashes: I64, times: I64, numbers: I64) -> I64:
-    """Fill the slots and the numbers of a `PairIndex`, and return its first rows."""
+    """Insert each row's pair into the hash table ``slots``, and return the first row with each distinct pair.
+
+    Distinct pairs are numbered in the order in which they first occur, and ``numbers`` gets the number of each row's pair.
+    """
     slots[:] = -1
     first_rows = np.empty(len(hashes), np.int64)
     count = 0
@@ -521,7 +558,7 @@ def insert_pairs(slots: NDArray[np.int32], hashes: I64, times: I64, numbers: I64
 
 @allocating
 def find_pairs(slots: NDArray[np.int32], hashes: I64, times: I64, sought_hashes: I64, sought_times: I64) -> I64:
-    """Return the row in the slot of each sought pair."""
+    """Return the first row with each sought pair, or −1 if the hash table does not have the pair."""
     rows = np.empty(len(sought_hashes), np.int64)
     for number in range(len(rows)):
         rows[number] = slots[_probe(slots, hashes, times, sought_hashes[number], sought_times[number])]
@@ -559,7 +596,7 @@ def find_nth_least(numbers: I64, bounds: I64, nth: int) -> I64:
 
 @inlined
 def _mix(hashed: int, value: int) -> np.int64:
-    """The scrambling is the finalizer of SplitMix64."""
+    """Return a hash that also covers a value. The scrambling is the finalizer of SplitMix64."""
     word = np.uint64(hashed) * np.uint64(0x9E3779B97F4A7C15) + np.uint64(value) + np.uint64(1)
     word = (word ^ (word >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     word = (word ^ (word >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
@@ -588,7 +625,7 @@ def mix_strings_into(hashes: I64, text: U8, offsets: I64, seed: int) -> None:
 
 @kernel
 def repeats_texts(text: U8, offsets: I64, other_rows: I64) -> bool:
-    """Return whether the text of each row equals that of another one."""
+    """Return whether the text of each row equals that of the row which ``other_rows`` names for it."""
     for row in range(len(other_rows)):  # noqa: SIM110 — numba has no generators
         if not _are_texts_equal(text, offsets, row, other_rows[row]):
             return False

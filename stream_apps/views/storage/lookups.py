@@ -1,12 +1,12 @@
 """Finds regions in the pages of a store, which are listed from the oldest to the newest.
 
-A hit is the range of rows that one page has for one region. A few hundred random keys hit as many pages, so the fixed cost of
+A "hit" is the range of rows that one page has for one region. A few hundred random keys hit as many pages, so the fixed cost of
 each page matters. That cost is two calls of kernels, and a slice for each hit. These calls keep the GIL, and the slices of
 several pages are copied together.
 
-Stored rows are sorted by a key of three numbers: the scope (a hash of the lookup columns), the position (often a time) and the
-id. A region is a range of positions within one scope. A run is the sorted changes of one write to a store, or of one merge. A
-page is a part of a run: one segment (immutable rows, in memory or in a file) with statistics of its rows.
+`Store` reads, counts and shortens regions with these functions. `_Search` finds the hits in one page after the other,
+`_Collector` copies their rows, and a last sort drops the changes that cancel each other. "Merged" regions ascend and do not
+overlap.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

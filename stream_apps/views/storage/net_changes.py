@@ -1,7 +1,7 @@
 """Sorts and merges the changes that a store writes. Small batches stay serialized, so that `flat_rows` can process them.
 
-To consolidate changes is to sort them, and to drop each addition that a removal cancels. A page is an immutable, sorted part of a
-store. `flat_rows` has compiled loops for rows with only simple types.
+To consolidate changes is to sort them, and to drop each addition that a removal cancels. `flat_rows` has compiled loops for rows
+with only simple types.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,4 @@
-"""Finds the pages that may overlap some regions, with array operations instead of a Python loop over the pages.
-
-A page is an immutable, sorted part of a store. Stored rows are sorted by a key of three numbers: the scope (a hash of the lookup
-columns), the position (often a time) and the id. A region is a range of positions within one scope.
-"""
+"""Finds the pages that a store must search for some regions, with array operations instead of a Python loop over the pages."""
 
 from collections.abc import Sequence
 from functools import cached_property

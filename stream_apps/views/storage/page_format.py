@@ -1,6 +1,6 @@
 """The current schema of a store. Pages that were written before a change of the declarations may have another schema.
 
-A page is an immutable, sorted part of a store's rows. `PageFormat` converts older pages when they are read.
+`PageFormat` converts older pages when they are read.
 """
 
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """Consecutive pages of a large store that searches and checkpoints treat as one.
 
-A run is the sorted changes of one write to a store, or of one merge. A page is a part of a run: one segment (immutable rows, in
-memory or in a file) with statistics of its rows. A group has the bounds of its pages' keys, so that a search can skip all of them
-at once.
+A group has the bounds of its pages' keys, so that a search can skip all of them at once.
 """
 
 import struct

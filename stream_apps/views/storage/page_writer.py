@@ -1,8 +1,6 @@
 """Turns sorted changes into pages, in the form that suits the reads of their store.
 
-A page is an immutable part of a store: sorted rows with their statistics. Stored rows are sorted by a key of three numbers: the
-scope (a hash of the lookup columns), the position (often a time) and the id. A block is a part of a compressed (Parquet) file
-that a lookup can read alone.
+`Store` writes its new pages with it. A "block" is a part of a compressed (Parquet) file that a lookup can read alone.
 """
 
 from dataclasses import dataclass

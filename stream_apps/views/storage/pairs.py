@@ -1,4 +1,4 @@
-"""A compiled hash table of pairs of integers, such as the hash of a key and a time."""
+"""A compiled hash table of pairs of integers, such as a key's hash and a time, with which stores and nodes group rows."""
 
 import numpy as np
 

@@ -1,7 +1,8 @@
 """Reads single data pages of a Parquet file with one row group.
 
 pyarrow writes the index of the data pages, but can only read whole columns. So the pages that are needed get a new footer, which
-makes them a small Parquet file of their own. A leaf is a column of Parquet; a nested column of Arrow may have several.
+makes them a small Parquet file of their own. A "leaf" is a column of Parquet; a nested column of Arrow may have several.
+`block_index` uses this so that a lookup decodes only a few rows of a store's file.
 """
 
 from collections.abc import Sequence

@@ -1,9 +1,6 @@
 """How much one refresh of a node does; the rest waits for the next. This bounds its memory and its time.
 
 All workers must choose the same portions, so a portion depends only on the rows, and never on settings or the machine.
-
-Stored rows are sorted by a key of three numbers: the scope (a hash of the lookup columns), the position (often a time) and the
-id. A region is a range of positions within one scope.
 """
 
 from bisect import bisect_left

@@ -2,7 +2,7 @@
 
 A plan does not depend on the rows, because DuckDB knows nothing about an Arrow stream but its schema. So a result does not depend
 on whether its plan was cached. DuckDB still plans a prepared statement at each execution if it uses a view, a macro of the
-database, or a function that depends on the time zone.
+database, or a function that depends on the time zone. `sessions` runs the statements of nodes through this cache.
 """
 
 import re

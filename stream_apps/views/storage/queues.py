@@ -1,7 +1,6 @@
 """Changes that a node has received, but not applied yet.
 
-A node takes them a portion at a time: as many as one refresh may process. Batches that have to wait become segments (immutable
-rows that can move to disk), which checkpoints include.
+A node takes them a portion at a time. Batches that have to wait become segments, which checkpoints include.
 """
 
 from collections import deque

@@ -1,8 +1,4 @@
-"""Regions, which say what a lookup reads from a store. A region is a range of positions within one scope.
-
-Stored rows are sorted by a key of three numbers: the scope (a hash of the lookup columns), the position (often a time) and the
-id.
-"""
+"""Regions, which say what a lookup reads from a store. A region is a range of positions within one scope."""
 
 from dataclasses import dataclass
 

@@ -2,9 +2,6 @@
 
 The recent runs are a plain list, and a checkpoint lists each of their pages separately. Most stores have no other runs. Beyond a
 few hundred pages, the older runs move into `sections`. No list is ever changed in place, so forks share all of them.
-
-A run is the sorted changes of one write to a store, or of one merge. A page is a part of a run: one segment (immutable rows, in
-memory or in a file) with statistics of its rows. A fork is a copy of a store that shares its files.
 """
 
 import copy

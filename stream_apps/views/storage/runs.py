@@ -1,9 +1,7 @@
 """The pages of a run: segments with changes in the order of their keys, and their statistics.
 
-A run is the sorted changes of one write to a store, or of one merge. A segment is an immutable batch of rows, in memory or in a
-file. Stored rows are sorted by a key of three numbers: the scope (a hash of the lookup columns), the position (often a time) and
-the id. A region is a range of positions within one scope. A block is a part of a compressed (Parquet) file that a lookup can read
-alone.
+A `Store` is a list of runs, and its lookups and merges use the statistics to skip pages without opening them. The "key" of a row
+is its scope, position and id. A "block" is a part of a compressed (Parquet) file that a lookup can read alone.
 """
 
 import math

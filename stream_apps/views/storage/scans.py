@@ -1,9 +1,7 @@
 """Reads ranges of keys from the pages of several runs, and merges them.
 
-Stored rows are sorted by a key of three numbers: the scope (a hash of the lookup columns), the position (often a time) and the
-id. A region is a range of positions within one scope. A run is the sorted changes of one write to a store, or of one merge. A
-page is a part of a run: one segment (immutable rows, in memory or in a file) with statistics of its rows. Net changes are what
-remains when additions and their removals cancel out.
+Stores use it for their scans and merges. The "key" of a row is its scope, position and id. "Net" changes are what remains when
+additions and their removals cancel out.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

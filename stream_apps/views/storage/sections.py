@@ -1,12 +1,11 @@
-"""The older runs of a large store, in immutable *sections*. A change builds the sections that it touches, and shares the others.
+"""The older runs of a large store, in immutable "sections". A change builds the sections that it touches, and shares the others.
 
 A section has either whole runs that fit into one `PageGroup`, or one longer run with several groups:
 
     runs        a  b  c  d d | e e e e e e e e e e e e | f  g
     groups      ------------   --------- --------- ---   ----
 
-A run is the sorted changes of one write to a store, or of one merge. A page is a part of a run: one segment (immutable rows, in
-memory or in a file) with statistics of its rows. A `PageGroup` is consecutive pages that searches and checkpoints treat as one.
+A `PageGroup` is consecutive pages that searches and checkpoints treat as one. `RunList` decides when runs move into sections.
 """
 
 from bisect import bisect_left, bisect_right

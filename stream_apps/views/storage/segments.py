@@ -1,4 +1,4 @@
-"""Segments: rows that never change. Small ones stay in memory; the others are in the disk cache, or fetched when needed.
+"""Segments: immutable rows. Small ones stay in memory; the others are in the disk cache, or fetched when needed.
 
 Stores and queues keep their rows in segments. A checkpoint uploads the file of a segment once, and refers to it afterwards.
 """

@@ -1,4 +1,4 @@
-"""Runs statements over Arrow tables on one connection to DuckDB, under the limits of the memory meter."""
+"""Runs the statements of a `Workspace` over Arrow tables on one connection to DuckDB, under the limits of the memory meter."""
 
 import logging
 import re

@@ -1,8 +1,4 @@
-"""The form in which lookups search a page, whether it is in memory, in a decoded file, or in some blocks of a compressed one.
-
-A page is an immutable, sorted part of a store's rows. A decoded file is an Arrow stream. A block is a part of a compressed
-(Parquet) file that a lookup can read alone.
-"""
+"""The form in which lookups search a page, whether it is in memory, in an Arrow file, or in some parts of a Parquet file."""
 
 from collections.abc import Callable
 

@@ -1,13 +1,11 @@
 """Rows on disk in the order of scope, position and id: a log-structured merge tree of Arrow segments.
 
 Each write is a sorted *run* of changes. A read finds its regions in every run by binary search, and consolidates what it finds.
-Runs of similar size are merged, so their number grows with the logarithm of the rows. If positions are times, large runs are
-left as they are instead (sealed): most reads skip them by their range of positions. The same holds for scopes that keep growing.
+Runs of similar size are merged, so their number grows with the logarithm of the rows. If positions are times, large runs are left
+as they are instead ("sealed"): most reads skip them by their range of positions. The same holds for scopes that keep growing.
 
-Tables and nodes keep their rows in stores. A scope is a hash of the columns by which rows are looked up, and a position orders
-the rows of one scope, often by time. A region is a range of positions within one scope. A page is a part of a run: one segment
-(immutable rows, in memory or in a file) with statistics of its rows. To consolidate changes is to sort them, and to drop each
-addition that a removal cancels.
+Tables and nodes keep their rows in stores. To "consolidate" changes is to sort them, and to drop each addition that a removal
+cancels. "Merged" regions ascend and do not overlap.
 """
 
 import copy

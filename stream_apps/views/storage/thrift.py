@@ -1,4 +1,4 @@
-"""As much of Thrift's compact protocol as the metadata of Parquet needs.
+"""As much of Thrift's compact protocol as `parquet_pages` needs to read and write the footers of Parquet files.
 
 A struct is a sequence of fields that ends with a zero. Each field begins with a byte that has its type, and the delta from the
 previous field's id to its own. Integers are zigzag varints.
