@@ -4,9 +4,6 @@
 it. `Assignment` restores partitions from checkpoints, and `HandOver` gives them up. `ViewIsolation` and `CatchUpReader` run the
 tables and views that are slow or behind. `Flusher` writes marks, `CheckpointWriter` writes checkpoints, and extensions add the
 background work of tables and views.
-
-A stage runs the tables and views of one partition. A revision is a version of the deployment that `fluvial apply` has recorded,
-and a `StageFactory` creates the stages of one revision. A gap is a range of needed offsets that Kafka no longer has.
 """
 
 import asyncio

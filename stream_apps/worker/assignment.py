@@ -1,9 +1,8 @@
 """Restores the partitions that a worker is assigned, reloads them for a new revision, and drops those that it has lost.
 
-Each partition has a `PartitionState` with a stage, which runs its tables and views. The stage is restored from a snapshot: the
-content of a checkpoint, with one component for each table and view. An added or rebuilt view starts from a seed instead, a first
-checkpoint that `fluvial apply` has stored. A revision is a version of the deployment. The worker's factory creates the stages of
-the present revision, and a stage or checkpoint of an earlier revision is outdated.
+Each partition has a `PartitionState` with a stage, which is restored from a snapshot. An added or rebuilt view starts from a seed
+instead. The worker's factory creates the stages of the present revision, and a stage or checkpoint of an earlier revision is
+"outdated".
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """Defines `Branch`, the progress of one table or view in a partition, and `Graph`, the interface for work that branches share.
 
-A stage runs all branches of a partition. Each branch has its own offset, so one can fall behind without stopping the others. A
-view that fails or is slow is suspended: a snapshot takes the place of its operator, and a lane (another thread) continues it. A
-`Flow` is one batch with the output that it causes. In a task topic, each record is a pack of many records of the table.
+Each branch of a stage has its own offset, so one can fall behind without stopping the others. A `Flow` is one batch with the
+output that it causes.
 """
 
 from abc import ABC, abstractmethod

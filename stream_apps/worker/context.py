@@ -1,8 +1,7 @@
 """The state that the components of one worker share, and the functions with which they start work on a partition.
 
-Each assigned partition has a `PartitionState` with a stage, which runs its tables and views. A revision is a version of the
-deployment, and ``factory`` creates the stages of the present one. ``guard`` notices recreated topics. ``pauses`` has the
-partitions that are paused at a bad range, that is, at too many invalid records. A view is dirty while it has unpublished changes.
+Each assigned partition has a `PartitionState` with a stage. ``factory`` creates the stages of the present revision, ``guard``
+notices recreated topics, and ``pauses`` has the partitions that are paused at a bad range.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """The hooks by which the code of tables and views adds timers, background services and options of the clients to a worker.
 
-The worker knows only this interface, and calls each hook on all of its extensions. A stage runs the tables and views of one
-partition. The flow of batches stops during a rebalance or a stop of the worker.
+The worker knows only this interface, and calls each hook on all of its extensions. The flow of batches stops during a rebalance
+or a stop of the worker.
 """
 
 from collections.abc import Iterable, Set

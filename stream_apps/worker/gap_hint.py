@@ -1,7 +1,7 @@
 """Tells a worker who is affected by a gap and whether it can be skipped, and words the advice for the operator.
 
 A gap means that Kafka does not have the offset that a partition needs next. Either records were deleted unread (`Gap.lost`), or
-the log ends before that offset. A stage runs one partition, with a branch for each of its tables and views.
+the log ends before that offset.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,9 +1,9 @@
 """Keeps the state of tables and views that a worker does not run, as with ``--only`` or for lack of Python code.
 
-A checkpoint has a component for each state, whose owner is a table or view. Kafka may have deleted the records from which a state
-was computed. So a component that is left out passes unchanged from checkpoint to checkpoint, with its own offset, until its owner
-runs again or `fluvial apply` raises the owner's generation. The same holds for state that only earlier releases could run:
-`fluvial apply` converts it.
+Here, the "owner" of a component is its table or view. Kafka may have deleted the records from which a state was computed. So a
+component that is left out passes unchanged from checkpoint to checkpoint, with its own offset, until its owner runs again or
+`fluvial apply` raises the owner's generation. The same holds for state that only earlier releases could run: `fluvial apply`
+converts it.
 """
 
 from collections.abc import Collection, Mapping

@@ -1,8 +1,7 @@
 """The metrics of a worker process. They are updated per batch and per checkpoint, never per event.
 
-A stage runs the tables and views of one partition. Its ledger counts, for each of them, how many records had each outcome. After
-a batch, the counters grow by the difference from the stage's previous status. Gauges are combined over all partitions when
-Prometheus collects them.
+After a batch, the counters grow by the difference from the stage's previous status, which has its ledger. Gauges are combined
+over all partitions when Prometheus collects them.
 """
 
 import threading

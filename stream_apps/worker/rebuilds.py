@@ -1,12 +1,7 @@
 """Applies the rebuilds that `fluvial apply` has recorded to the stage that runs one partition in a worker.
 
-A rebuild computes a table or view again, in a higher generation. `StageRebuilds` tells the stage which states of a checkpoint are
-still valid, where a table or view without a state begins, and which erased records each must skip. The functions answer similar
-questions about a whole deployment or checkpoint.
-
-A snapshot is the content of a checkpoint. It has a component with the state of each operator, that is, of each table and view. A
-seed is the first checkpoint of a rebuild, which `fluvial apply` stores. While a view is rebuilt, its replaced version keeps
-running under a prefixed name. In a routed topic, each record is a pack of records from the table's own topic, the origin.
+`StageRebuilds` tells the stage which states of a checkpoint are still valid, where a table or view without a state begins, and
+which erased records each must skip. The functions answer similar questions about a whole deployment or checkpoint.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,8 +1,8 @@
 """Restores state that several operators need, but that a checkpoint stores only once: that of a table which views read.
 
-A checkpoint has a component for each table and view, whose state is a set of named arrays. The component of a view (the reader)
-may just name that of its table (the source). But the two may go separate ways after a restore, because one is left out or
-rebuilt. So the reader first gets the source's arrays as its own, and gives them up again if the source continues from equal ones.
+The component of a view (here, the "reader") may just name that of its table (the "source"). But the two may go separate ways
+after a restore, because one is left out or rebuilt. So the reader first gets the source's arrays as its own, and gives them up
+again if the source continues from equal ones.
 """
 
 from collections.abc import Mapping

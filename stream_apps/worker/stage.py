@@ -1,12 +1,9 @@
 """The stage, which processes one partition in a worker: it validates records, and passes them through its tables and views.
 
-Each table and view has a branch, with an operator and its own offset. The live offset is where the worker's consumer continues. A
-view that fails or is slow is suspended: its branch is only a snapshot, which a lane continues in another thread. Views at the
-same offset join, which means that the stage's graph computes their common work once. The stage also counts what has happened to
-each record (the ledger), and takes and restores the snapshots that become checkpoints.
+The "live" offset is where the worker's consumer continues. Views at the same offset "join", which means that the stage's graph
+computes their common work once. The stage also keeps the ledger, and takes and restores the snapshots that become checkpoints.
 
-In a task topic, each record is a pack of many records of a table, and a slot is the position of one of these. Marks are counted
-as ticks. A `Flow` is one batch on its way through one branch.
+A "slot" is the position of one of the records in a pack. A `Flow` is one batch on its way through one branch.
 """
 
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Creates the stages of a worker. A stage runs the tables and views of one partition.
+"""Creates the stages of a worker, and those in which commands load a stored state.
 
 A factory belongs to one revision of the deployment. When `fluvial apply` changes tables or views, the worker gets a new factory.
 """

@@ -1,8 +1,8 @@
 """Turns the branches of a stage into the components of a checkpoint, and back.
 
-A stage runs one partition, with a branch for each table and view (a step). A branch's component has its offset, its counts, its
-state as named arrays, and the fingerprint of its declaration, by which a restore detects an edit. The source of a view is the
-table that it reads. A view that shares the state of its source stores no copy of that state.
+A branch's component has its offset, its counts, its state as named arrays, and the fingerprint of its declaration, by which a
+restore detects an edit. The "source" of a view is the table that it reads. A view that shares the state of its source stores no
+copy of that state.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -1,8 +1,7 @@
 """The interface through which a worker gets the states of the tables that a partition's checkpoint lacks.
 
-Such a table may be new, or its checkpoint may be lost while the storage still has its files and a table list, the JSON file that
-describes them. The code of tables implements the interface. The plan names that class as text, so the worker need not import it.
-A snapshot is the content of a checkpoint, from which a stage restores the tables and views of its partition.
+Such a table may be new, or its checkpoint may be lost while the storage still has its files and a table list. The code of tables
+implements the interface. The plan names that class as text, so the worker need not import it.
 """
 
 from collections.abc import Mapping

@@ -3,7 +3,7 @@
 These are measurements, so they are no part of a stage's state, and decide no output. The writer of checkpoints adds them to the
 manifest, where commands find those of all workers, and the next owner of the partition continues the totals.
 
-A manifest is the summary of a checkpoint. In this file, the steps of a view are the nodes of its plan.
+In this file, the "steps" of a view are the nodes of its plan.
 """
 
 import time

@@ -1,8 +1,8 @@
 """Decodes a worker's batch, and separates the valid records from those that are invalid for every table and view of the topic.
 
 A valid record is an event, which has a value and a plausible time, or a mark, which has no value but the tick header with a time.
-Each other record gets a `RowError`, and becomes a dead letter. In a task topic (a routed topic), each record with a value is a
-pack of many records of a table. The packs are opened, and their contents are validated too.
+Each other record gets a `RowError`, and becomes a dead letter. In a task topic, each record with a value is a pack. The packs are
+opened, and their contents are validated too.
 """
 
 from dataclasses import dataclass, replace

@@ -1,8 +1,4 @@
-"""The names under which a checkpoint has the arrays of each node.
-
-A dataflow runs the nodes of a view in one partition, each with a runner. This module translates between a runner's own names for
-its state and the stored ones.
-"""
+"""Translates between a node runner's own names for its arrays and those under which a `Dataflow` stores them in a checkpoint."""
 
 from typing import NamedTuple
 

@@ -4,9 +4,9 @@ Erased rows flow on as ordinary removals, which correct every derived row. But a
 merged. So a *purge* follows the removals from node to node, and compacts the stores of each node as soon as it is not dirty.
 Expired events have no removals. The module `erasures` removes what nodes still keep of them.
 
-A channel is one input of a partition: the table, an exchange (a repartition), or another view. A place is the topic in whose
-partitions a node runs. A node is dirty while it has changes whose effect it has not passed on. A portion is the bounded amount of
-work that one refresh does. An orphan is a stored input row that the node before has dropped with its expired events.
+`ViewRunner` puts changes into the `Inbox` and calls `Dataflow.refresh`. That makes one or more "passes", in each of which every
+node with changes or work does a portion, in the order of the plan. The "backfill" is the rows that the table had when the view
+began. To "sweep" a node is to remove its orphans.
 """
 
 from collections import defaultdict

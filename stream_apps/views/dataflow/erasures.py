@@ -1,12 +1,12 @@
 """Leads an erasure mark through the nodes of all tasks, so that each node can remove the orphans of the erased id.
 
-An orphan is an input row that a node still stores, but that the node before it has dropped with its expired events. No removal
-will ever arrive for it. Each node has a turn at which it removes its orphans, after the turns of its inputs.
+No removal will ever arrive for an orphan, because the node before has dropped it with its expired events. Each node has a turn at
+which it removes its orphans, after the turns of its inputs.
 
-The remaining rows of a node are the rows with the id that it still has after its turn, for example from events after the mark. To
-the next node, all other rows with the id are orphans. A node cannot read an input in another task or view, so the remaining rows
-travel in a `Purge`. Tasks get their marks in different epochs, so the receiver keeps each sender's remaining rows up to date. In
-this example, ``|10`` is the barrier of epoch 10:
+The "remaining rows" of a node are the rows with the id that it still has after its turn, for example from events after the mark.
+To the next node, all other rows with the id are orphans. A node cannot read an input in another task or view, so the remaining
+rows travel in a `Purge`. Tasks get their marks in different epochs, so the receiver keeps each sender's remaining rows up to
+date. In this example, ``|10`` is the barrier of epoch 10:
 
     sender 0:   Purge(none)   +(ann, 5 May)   |10
     sender 1:                                 |10   Purge(none)

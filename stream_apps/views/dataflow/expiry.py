@@ -1,9 +1,6 @@
 """What the expiry of events does to the nodes. Before the first horizon, this adds nothing to their state or output.
 
-A first stateful node is a node with a state that reads events directly. Its frozen state is a second copy of it, which has only
-the expired events. The module `frozen` explains why.
-
-The horizon is the time before which a table's events have expired.
+`ViewRunner` applies it to its dataflow. The module `frozen` explains the frozen states of the first stateful nodes.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -2,8 +2,7 @@
 
 The node's own state mixes expired and present events. An erasure or a rebuild needs this copy to compute it again.
 
-A first stateful node is a node with a state that reads events directly. A scope is the stored rows with the same hash of their
-lookup columns, such as one group. A scope is stale if it must be computed again.
+`expiry` feeds these copies in a worker, and rebuilds and resizes move them. A scope is "stale" if it must be computed again.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,7 @@
 """The input that the nodes of a view have not got yet.
 
-A channel is one input of a partition: the table, an exchange (a repartition), or another view. The rows that the table had when
-the view began come first, in portions: as many as one refresh may process.
+`EpochInput` adds changes by channel, and the `Dataflow` takes them at a refresh. The rows that the table had when the view began
+come first, in portions.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,7 @@
 """Removes the orphans of an erased id from one node that is not dirty.
 
-An orphan is an input row that a node still stores or counts, but that the node before it has dropped with its expired events.
-`fluvial.stream_apps.plan.views.expiry.orphans` decides how each node removes them.
+`Dataflow` calls this at the node's turn in an erasure. `fluvial.stream_apps.plan.views.expiry.orphans` decides how each node
+removes them.
 """
 
 from collections.abc import Sequence

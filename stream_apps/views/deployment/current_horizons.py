@@ -1,7 +1,7 @@
 """Reads the horizons of a table outside a worker. That needs neither its files nor more permissions than an import has.
 
-A horizon is the time before which a task's events have expired. It is taken from the task's newest checkpoint, and raised by the
-expiry marks that the log has after that checkpoint.
+An import uses them. Each is taken from the task's newest checkpoint, and raised by the expiry marks that the log has after that
+checkpoint.
 """
 
 import asyncio

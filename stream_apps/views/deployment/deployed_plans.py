@@ -2,9 +2,8 @@
 
 A catalog has the plans that new views would get. Whoever follows the records of running views needs the deployed ones instead.
 
-A plan is identified by its digest. The deployment record has the digest of each rebuilt view, and workers record those of the
-other views in a control topic. A view's first plan is that of the oldest planner, in which the view has a shuffle topic of its
-own.
+The deployment record has the digest of each rebuilt view, and workers record those of the other views in a control topic. A
+view's first plan is that of the oldest planner, in which the view has a shuffle topic of its own.
 """
 
 from collections.abc import Sequence

@@ -7,9 +7,8 @@
 
 Retention may overtake a new table while it reads the log. The views still have their forks then, which count as copies.
 
-A state is returned as a component: the part of a checkpoint for one table. A private copy has the rows of a table that a view of
-an earlier release has stored for itself. A fork is a view's own version of the stored table, which shares its files. A step is
-overtaken if Kafka has deleted records that it has not read. When copies are merged, the base is the best one.
+A "private copy" has the rows of a table that a view of an earlier release has stored for itself. A step is "overtaken" if Kafka
+has deleted records that it has not read. When copies are merged, the "base" is the best one.
 """
 
 import logging

@@ -1,9 +1,7 @@
 """Makes sure that a table's records have reached its tasks, before a command writes marks (such as an erasure) there.
 
-A table's router copies its records from the table's topic to the partitions of the tasks, in batches called packs.
-
-A mark only reaches the records before it, so these must be routed first.
-All functions block, and raise a `FluvialError` if a server does not answer.
+Erasures and deletions use it. A mark only reaches the records before it, so these must be routed first. All functions block, and
+raise a `FluvialError` if a server does not answer.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """Reads a stored table outside a worker: its newest checkpoints, and the records that the log has after them.
 
-Queries and commands use it. It follows the deployed division (the way in which keys are divided among tasks), even if the catalog
-has another one. A router copies records from the table's own topic, the origin, to the partitions of the tasks. The reader routes
-the records that no router has copied yet in memory. A fork of a table is a copy that shares its files.
+Queries and commands use it. It follows the deployed division, even if the catalog has another one. It routes the records that no
+router has copied yet in memory.
 
     with StoredTableReader(settings, catalog, "readings") as reader:
         for partition in reader.read().values():

@@ -1,7 +1,6 @@
 """Gives the tables that a worker's checkpoint lacks a first state, before the worker restores a partition.
 
-A snapshot is the content of a checkpoint, with a component for each table and view. A missing table is taken from its list (the
-JSON file that describes it in the storage), or else from the copies that views have of it; `first_state` makes that choice.
+A missing table is taken from its table list, or else from the copies that views have of it; `first_state` makes that choice.
 """
 
 import logging

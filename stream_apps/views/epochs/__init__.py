@@ -1,7 +1,7 @@
 """Epochs: a view only publishes what its query returns for a prefix of each input partition.
 
-An *epoch* is named by a time in epoch ms, and has the records that the brokers had appended by then. A *barrier* ends it: first
-as a mark in every partition of the view's tables, then as a record from every sender of an exchange to every receiver.
+An epoch is named by a time in epoch ms. Its barrier is first a mark in every partition of the view's tables, and then a record
+from every sender of an exchange to every receiver.
 
     recent      cuts the changes of a table at the time of a barrier
     alignment   holds back what follows a barrier, until the partition has finished that epoch

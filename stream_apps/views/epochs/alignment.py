@@ -1,8 +1,7 @@
 """Aligns the inputs of a view's partition at their barriers, so that its nodes process one epoch at a time.
 
-A channel is one input: the table, an exchange (a repartition), or a scanned view (a view that this one reads). A sender is one
-partition of a channel. It sends entries: changes, barriers, and purges (requests to remove the traces of an erasure from the
-stores). The goal is the epoch on which the nodes work. Below, ``|10`` is the barrier of epoch 10, and letters are changes.
+`EpochInput` uses it. A sender sends "entries": changes, barriers and purges. The "goal" is the epoch on which the nodes work.
+Below, ``|10`` is the barrier of epoch 10, and letters are changes.
 
 Each sender of each input has a queue. What precedes its first barrier goes to the nodes at once, and the rest waits:
 

@@ -1,9 +1,7 @@
 """Tracks the horizons of a view's input in one partition, so that its nodes know which stored rows they may drop.
 
-A horizon is the time before which a table's events have expired. A channel is one input of the partition (the table, a
-repartition, or another view), and a sender is one partition of a channel. Each barrier carries the horizon of its sender. Senders
-are at different epochs, so a horizon only counts from the epoch on with which it was sent, and only when all senders have reached
-it.
+Each barrier carries the horizon of its sender, which `EpochInput` notes here. Senders are at different epochs, so a horizon only
+counts from the epoch on with which it was sent, and only when all senders have reached it.
 """
 
 from collections.abc import Mapping

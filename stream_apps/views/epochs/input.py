@@ -1,9 +1,7 @@
 """Divides the input of a view into epochs. The result follows from the log alone, and this module knows nothing of Kafka.
 
-`EpochInput` holds changes back, and admits them to the view's nodes (its `Dataflow`) one epoch at a time, in bounded portions. A
-channel is one input of a partition: the table, an exchange (a repartition), or a scanned view (a view that this one reads). A
-sender is one partition of a channel. The goal is the epoch on which the nodes work. A purge removes the traces of an erasure from
-the nodes' stores. A place is a table or the shuffle topic, in whose partitions nodes run.
+Each `ViewRunner` has an `EpochInput`, which holds changes back, and admits them to the view's nodes (its `Dataflow`) one epoch at
+a time, in bounded portions. The "goal" is the epoch on which the nodes work.
 
 The rows of a view without exchanges depend on one partition each. Its epochs are local: each mark ends one, named by its time.
 That changes for good at the first barrier that names the view, because a reader of it needs the same cut in all partitions.

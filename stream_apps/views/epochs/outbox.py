@@ -1,7 +1,7 @@
 """Holds the changes of a view until their epoch is finished. Rows that come and go meanwhile are never published.
 
-The changes wait in a store (sorted runs of changes on disk), and leave in portions of a bounded size. While one epoch's changes
-are leaving, new ones are held in a second store.
+`ViewRunner` adds the output of its last node. The changes wait in a store, and leave in portions of a bounded size. While one
+epoch's changes are leaving, new ones are held in a second store.
 """
 
 from dataclasses import replace

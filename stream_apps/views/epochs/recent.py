@@ -3,8 +3,7 @@
 Barriers reach the partitions one after another. If their offsets ended an epoch, it could have an order and lack a payment that
 was acknowledged before it. So the time of a barrier decides, which is a little earlier than any of its records.
 
-Changes are taken from the queue when they go to the view's nodes. Waiting batches are kept as segments: immutable rows in memory
-or in the disk cache.
+`EpochInput` takes changes from the queue when they go to the view's nodes. Waiting batches are kept as segments.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Freshness: a view is *complete through* a time if all that Kafka had acknowledged by then is in its Cassandra table.
+"""Freshness: finds the time through which each view is complete in its Cassandra table.
 
     positions   what workers say about their views when they commit offsets
     tracking    follows the records of a moment through copiers, routers, workers and sinks

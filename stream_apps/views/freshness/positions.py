@@ -1,7 +1,7 @@
 """Encodes the positions of a partition's views in the metadata of the workers' committed offset, and decodes them.
 
-A position says up to which offset a view's output is in Kafka, and which epoch it has finished. Readers need it to tell how fresh
-a view is. The metadata also has a digest of the declaration of the partition's table.
+Here, a "position" says up to which offset a view's output is in Kafka, and which epoch it has finished. Readers need it to tell
+how fresh a view is. The metadata also has a digest of the declaration of the partition's table.
 """
 
 import asyncio

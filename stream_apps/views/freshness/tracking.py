@@ -1,6 +1,6 @@
 """Finds out through which time a view is complete in Cassandra, and what it waits for.
 
-Records pass a copier (for an external topic), a router (which sends them to tasks), the workers and a sink. A probe follows the
+The API and monitoring use it. Records may pass a copier and a router, and then pass the workers and a sink. A "probe" follows the
 records that the view's tables have at one moment. It notes the ends of the first topics, and waits until their consumers have
 passed these. Only then does it note the ends of the next topics. When the sink has passed its ends, the view is complete through
 the probe's time. Probes compare offsets, so a reader who waits for one depends on no clock but their own.

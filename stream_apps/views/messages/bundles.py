@@ -1,8 +1,8 @@
-"""Bundles: the records of the shared shuffle topic in a routed division, where routers copy each table into a task topic.
+"""Bundles: the records of the shared shuffle topic in a routed division.
 
-A piece is a shuffled message, or a part of a large one. A bundle has the pieces that all views send to one receiver at one offset
-of the sender, so further views only add bytes.
-Which views are in it depends on which run together at that moment. Receivers therefore drop repeated pieces, and not records.
+A "piece" is a shuffled message, or a part of a large one. A "bundle" has the pieces that all views send to one receiver at one
+offset of the sender, so further views only add bytes. Which views are in it depends on which run together at that moment.
+Receivers therefore drop repeated pieces, and not records.
 """
 
 import struct

@@ -1,4 +1,4 @@
-"""A *deletion mark* removes the events that a ``DELETE`` has selected. It lists them, so that no reader evaluates a condition.
+"""A "deletion mark" removes the events that a ``DELETE`` has selected. It lists them, so that no reader evaluates a condition.
 
 Events are named by their offsets, which no edit changes. Renumbered events, whose offsets are unknown or belong to another
 partition, have numbers that differ from one rebuild to the next. They are named by hashes of their values instead, in every

@@ -1,7 +1,7 @@
 """The number of an epoch orders it among the others, and has its time: the cut through the logs, and the value of ``now()``.
 
 Normally, the number is just that time in epoch ms. But numbers must ascend, also when a clock that is ahead gets set back. That
-begins a new *era*, whose numbers are above all earlier ones:
+begins a new "era", whose numbers are above all earlier ones:
 
     era 0    the time, below 2**62
     era N    2**62 + (N - 1) * 2**44 + the time

@@ -1,8 +1,6 @@
-"""An *expiry mark* moves the horizon of a partition to its own broker time minus the retention that it names.
+"""An "expiry mark" moves the horizon of a partition to its own broker time minus the retention that it names.
 
 So the horizon follows from the log alone. Neither event times, nor the clock or the declarations of the reader have a say.
-
-A mark is a record without a value. The horizon is the time before which a table's events have expired.
 """
 
 import numpy as np

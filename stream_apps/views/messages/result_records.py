@@ -1,7 +1,6 @@
 """Turns the changes of a view into the upserts and deletions of its result topic.
 
-Sinks read that topic, and write its records to the view's Cassandra table. Cells are the columns of a row as Cassandra stores
-them.
+Workers use it, and so do commands that publish rows themselves. Sinks write these records to the view's Cassandra table.
 """
 
 from collections.abc import Iterator, Mapping

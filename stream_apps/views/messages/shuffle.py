@@ -4,8 +4,7 @@ What a sender publishes is a function of its log, and its publisher leaves no ga
 lost the partition, messages are only ever repeated. They travel in pieces, and a piece is new if it follows the last one of its
 sender. In division 0, each piece is a record; for later divisions, see `bundles`.
 
-An exchange is a node that repartitions rows, and a sender is one partition that feeds it. A message has changes, a barrier (which
-ends an epoch), or a purge (which makes the receiver remove the traces of an erasure from its stores).
+`runtime.exchanges` sends and receives them. A "message" has changes, a barrier or a purge.
 """
 
 import struct

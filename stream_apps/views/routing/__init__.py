@@ -1,4 +1,4 @@
-"""In a routed division, a *router* copies the records of each table from its topic, their *origin*, to the tasks of their keys.
+"""The routers, which copy the records of each table from its origin to the tasks of their keys.
 
     reading        fetches all partitions of the origin
     whole_batches  finds the record batches that one task can get as they are

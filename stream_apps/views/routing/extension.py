@@ -1,7 +1,7 @@
 """Runs the router of each table in the worker that has one particular task of it, and commits its position.
 
-A router copies the records of a table's topic to the tasks (partitions of a task topic) that their keys belong to. Its position
-is the offsets of the table's topic up to which it has done so. In division 0, before any resize, there are no routers.
+A router's "position" is the offsets of the table's topic up to which it has copied the records. In division 0, there are no
+routers.
 """
 
 import asyncio

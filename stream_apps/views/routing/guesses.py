@@ -1,8 +1,6 @@
 """A router that lacks the schema of a record guesses its task. If the task has that schema later, it checks the guess.
 
-A router copies the records of a table's topic to the tasks (partitions of a task topic) that their keys belong to. It needs a
-record's schema to decode the key. A pack is a record of a task topic that holds many records of the table's own topic, its
-origin.
+A router needs a record's schema to decode the key. The plan of a table names `refuse_misrouted` as the check that its tasks run.
 """
 
 from dataclasses import replace

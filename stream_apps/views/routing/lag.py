@@ -1,7 +1,4 @@
-"""Measures the lag of tasks in events. Kafka's own figure for a task topic counts packs, each of which may have thousands.
-
-A pack is a record of a task topic that holds many records of the table's own topic, its origin.
-"""
+"""Measures the consumer lag of a worker's tasks in events. Kafka's own figure counts packs, each of which may have thousands."""
 
 import asyncio
 from collections import Counter

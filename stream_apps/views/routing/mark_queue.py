@@ -2,9 +2,6 @@
 
 Any end offsets that were read after the mark was written cover these records. The earliest such end offsets count: a router that
 lags would otherwise put its whole backlog before the mark, and the tasks could no longer cut that epoch out of their records.
-
-A router copies the records of a table's topic to the tasks (partitions of a task topic) that their keys belong to. A mark is a
-record without a value, at which views act.
 """
 
 from collections import deque

@@ -1,7 +1,4 @@
-"""Turns the records of a table's topic into packs for its tasks. It needs no Kafka.
-
-A pack is a record of a task topic that holds many unchanged records of the table.
-"""
+"""Puts the unchanged records of a table's topic into packs for its tasks, for routers and commands. It needs no Kafka."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise

@@ -2,9 +2,6 @@
 
 They are the committed offsets of a consumer group without members, so all tools show its lag. An earlier position only causes
 repetitions. All functions block, and raise `TransportError` if Kafka does not answer.
-
-A router copies the records of a table's topic to the tasks (partitions of a task topic) that their keys belong to. A pack is a
-record of the task topic that holds many of these records.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -1,8 +1,4 @@
-"""Fetches the batches that a `RecordMerge` needs.
-
-A router copies the records of a table's topic to the tasks (partitions of a task topic) that their keys belong to. Its
-`RecordMerge` orders the records of all partitions by broker time, and says which partitions it needs next.
-"""
+"""Fetches the batches that a router's `RecordMerge` needs next, in order to merge all partitions by broker time."""
 
 import asyncio
 import math

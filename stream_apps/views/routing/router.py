@@ -1,8 +1,6 @@
 """The router of one table. In a loop, it reads the topic's ends, fetches, merges, and publishes a pack for every task.
 
-A router copies the records of a table's topic to the tasks (partitions of a task topic) that their keys belong to. A pack is a
-record of the task topic that holds many of these records. The router's position is the offsets up to which all tasks have got
-their packs.
+`extension` runs it in a worker. The router's "position" is the offsets up to which all tasks have got their packs.
 """
 
 import asyncio

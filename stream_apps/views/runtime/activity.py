@@ -1,7 +1,4 @@
-"""What a view's runner has done in this process. It guides the timing of marks and the reports, and is in no checkpoint.
-
-A runner is dirty while it has changes whose effect is not published yet. A mark is a record at which it refreshes.
-"""
+"""What a view's runner has done in this process. It guides the timing of marks and the reports, and is in no checkpoint."""
 
 import math
 from dataclasses import dataclass

@@ -2,8 +2,8 @@
 
 Only present rows are kept, and those that wait for the alerts to begin. So an erased row leaves like any other.
 
-An identity is the key and the time of an alert; all rows with the same identity share one alert. A row is deferred if it has
-appeared before the view's alerts have begun, and must fire afterwards even if it is gone by then.
+Here, an "identity" is the key and the time of an alert; all rows with the same identity share one alert. A row is "deferred" if
+it has appeared before the view's alerts have begun, and must fire afterwards even if it is gone by then.
 """
 
 import json

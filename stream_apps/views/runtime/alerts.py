@@ -1,7 +1,7 @@
 """The alerts of a view in one partition: compares its rows with the alerts that are active.
 
-An identity is the key and the time of an alert. Its alert fires when the view gets a row with that identity, and resolves when
-the last such row is gone. A predecessor is the version of the view before a rebuild.
+Here, an "identity" is the key and the time of an alert. Its alert fires when the view gets a row with that identity, and resolves
+when the last such row is gone. A "predecessor" is the version of the view before a rebuild.
 
 The comparison happens at the end of each epoch, so all workers publish the same alerts and versions. It begins after an
 `AlertMark`, because a rebuilt view first has to get the alerts of its predecessor. Any number of epochs can end before a

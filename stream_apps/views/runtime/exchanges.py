@@ -1,7 +1,7 @@
 """Sends and receives the shuffled messages of one view in one partition.
 
-An exchange is a node that repartitions rows. Its messages go through the shuffle topic, unless there is only one task. That task
-would send them to itself, so it receives them in memory.
+`ViewRunner` uses it for the exchanges of its plan. Their messages go through the shuffle topic, unless there is only one task.
+That task would send them to itself, so it receives them in memory.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,7 @@
 """Gives the runner of a new or rebuilt view its first input: the rows that its table and the views that it reads have already.
 
-All that a runner begins with is added to its lineage, because it decides the runner's state. Frozen rows and states are the
-results of expired events.
+`ViewOperator` calls it. All that a runner begins with decides its state, and so is added to its "lineage": the checksum by which
+two runners of a plan are known to have the same state.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,8 +1,8 @@
 """Tells the frozen rows of a view, which a rebuild has left as they were, from the rows that it computes.
 
-Frozen rows are the results of expired events, so computing them again would give incomplete values. A cutoff (`FrozenRows`) is a
-column and a time: rows before it are frozen. A view publishes no changes of its frozen rows. A reader (a view that scans another
-view) begins with the stored frozen rows of the scanned view, and ignores the changes that are computed for them.
+Computing frozen rows again would give incomplete values. Here, a "cutoff" (`FrozenRows`) is a column and a time: rows before it
+are frozen. A view publishes no changes of its frozen rows. A reader begins with the stored frozen rows of the scanned view, and
+ignores the changes that are computed for them.
 """
 
 import json

@@ -1,8 +1,8 @@
 """Runs the table and all views of one partition in one loop.
 
-Each view has a runner for its own plan, and one for each view that it reads (scans). A vertex identifies such a plan, and views
-share one runner of a vertex if they can. The payer of a runner is the view to which its costs are charged. In the shuffle topic,
-a piece is the part of a record that is meant for one runner, and the routes are a batch's pieces by recipient.
+The partition's stage creates the graph. Each view has a runner for each of its parts. A "vertex" identifies the plan of a part,
+and views share one runner of a vertex if they can. The "payer" of a runner is the view to which its costs are charged. In the
+shuffle topic, a "piece" is the part of a record that is meant for one runner, and the "routes" are a batch's pieces by recipient.
 
 A view that is not at the offset of the others has a *copy* of the table and of each view that it reads. A copy reads the same log
 as its original, and so has the same state at the same offset. There, the view joins the others, and its copies are dropped.

@@ -1,8 +1,8 @@
 """Decides when a view asks for a refresh in its own partition, by writing a mark there.
 
-A view needs a mark if one of its runners (its own plan, and those of the views that it reads) has work that needs no new epoch,
-has pending alerts, or has to learn the worker's memory limit. A view without barriers also ends its local epochs that way. A
-runner is dirty while it has unpublished changes, and rests between refreshes for a time that depends on their cost.
+A view needs a mark if the runner of one of its parts has work that needs no new epoch, has pending alerts, or has to learn the
+worker's memory limit. A view without barriers also ends its local epochs that way. A runner rests between refreshes for a time
+that depends on their cost.
 
 Only the marks in the log have an effect on the view. So this decision may use clocks, and none of it is in a checkpoint.
 """

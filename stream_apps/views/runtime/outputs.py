@@ -1,8 +1,7 @@
 """Turns the outcome of a refresh into what a worker publishes: rows, shuffled changes, dead letters and counts.
 
-A view has a runner for each of its parts: its own plan, and those of the views that it reads. Only its own rows are published.
-During an edit, a `Switchover` decides whether the replaced version or the new one may publish. Rows that the nodes have left out
-because of an error become dead letters.
+A view has a runner for each of its parts, but only its own rows are published. During an edit, a `Switchover` decides whether the
+replaced version or the new one may publish. Rows that the nodes have left out because of an error become dead letters.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,4 +1,4 @@
-"""What a view's runner returns for a batch of records. A refresh is one run of its nodes, at an offset that the log decides."""
+"""What a view's runner returns to its operator for a batch of records: the outcome of each refresh."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,8 +1,7 @@
 """Where in the log views are refreshed: at their marks, at erasures and deletions, and after so many bytes of records.
 
-`cut_batch` cuts a fetched batch into slices at these records. A `Flow` is that batch, as raw ``records`` and as a decoded
-``batch``; a row is an index into either. In the shuffle topic, a piece is the part of a record that is meant for one view. In a
-task topic, a pack is a record that holds many records of a table.
+`cut_batch` cuts a fetched batch into "slices" at these records. A `Flow` is that batch, as raw ``records`` and as a decoded
+``batch``; a row is an index into either. In the shuffle topic, a "piece" is the part of a record that is meant for one view.
 """
 
 from collections import defaultdict

@@ -3,8 +3,6 @@
 After a crash, a pause or an interruption, a sender continues from an earlier state, and receivers drop the records that it
 repeats. If these differ from the first ones, its later removals no longer match what the receivers have. So both sides keep a
 checksum of the rows that have passed an exchange, and each barrier compares them. Views without functions have none.
-
-An exchange is a node that repartitions rows through the shuffle topic, from sending to receiving partitions.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,8 +1,7 @@
 """The operator of a table: stores the rows of one partition, and hands their changes to the views that are at its offset.
 
-A batch arrives cut into slices, and each slice yields an update: the changes that it has caused. A doubt is a reason why a row of
-an external table may differ from its source; each kind is logged once. The table's list is the JSON file that describes it in the
-storage. It also has the frozen states of views (their states after only the expired events), which nothing could compute again.
+A batch arrives cut into slices (see `schedule`), and each slice yields an "update": the changes that it has caused. Each kind of
+doubt is logged once. The table list also has the frozen states of views, which nothing could compute again.
 """
 
 import json

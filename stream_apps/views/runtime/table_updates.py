@@ -1,9 +1,8 @@
 """Applies a fetched batch to a stored table, slice by slice.
 
-A slice is a run of records that ends where a view refreshes, or at a mark that erases, deletes or expires rows. Each yields a
-`TableUpdate` for the views. A `Flow` is the fetched batch, raw and decoded. In a task topic, a pack is a record that holds many
-records of the table, each identified by a slot: the pack's offset and an index. A fork of a table is a copy that shares its
-files. The horizon is the time before which events have expired.
+A "slice" is consecutive records that end where a view refreshes, or at a mark that erases, deletes or expires rows. Each yields a
+`TableUpdate` for the views. A `Flow` is the fetched batch, raw and decoded. Each record in a pack is identified by a "slot": the
+pack's offset and an index.
 """
 
 import logging

@@ -1,9 +1,8 @@
 """One view as an operator of a stage: its output, its counts and its checkpoint. The `ViewGraph` does the computing.
 
-The view has a runner for each of its parts: the views that it reads (scans), and its own plan. Views at the same offset share the
-table and equal runners. A view that is behind has copies of them, and joins the others when it has caught up. Shuffled records
-name their recipients: views with their generations. A predecessor is the view's operator before the worker reloaded its
-declarations. Frozen rows and states are the results of expired events.
+The view has a runner for each of its parts. Views at the same offset share the table and equal runners. A view that is behind has
+copies of them, and joins the others when it has caught up. Shuffled records name their "recipients": views with their
+generations. A "predecessor" is the view's operator before the worker reloaded its declarations.
 """
 
 from collections import Counter

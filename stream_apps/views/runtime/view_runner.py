@@ -5,15 +5,15 @@
     Exchanges: shuffled messages ──┘                            └─► Exchanges ─► messages for the shuffle topic
 
 Changes of the view's input wait in the `EpochInput`. A *refresh* runs the nodes of the `Dataflow` on them, and publishes what is
-consistent afterwards. A runner is *dirty* while it has changes whose effect is not published yet.
+consistent afterwards.
 
 Refreshes happen at offsets that the log decides. If a clock decided, a worker could publish a row that the next owner never
 computes, and so never deletes. Instead, a worker with a dirty runner writes a *mark* into its partition, and whoever reads that
 mark refreshes there. In a backlog, the size of the records since the last refresh decides. So all workers publish the same
 changes with the same versions. docs/design.md follows one record along this way.
 
-An exchange is a node that repartitions rows. A purge removes the traces of an erasure from the nodes' stores. A horizon is the
-time before which events have expired. `first_rows` gives a new runner the rows that its inputs have already.
+`ViewOperator` owns the runners, and `ViewGraph` drives them. `first_rows` gives a new runner the rows that its inputs have
+already.
 """
 
 import hashlib

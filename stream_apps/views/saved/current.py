@@ -1,9 +1,8 @@
 """The rows of a view at one moment, for queries that scan it: its saved files, and the *tail* of its result topic.
 
-The tail has the records after those that the files cover, and is kept in memory. Both consist of entries: versions of a row, or
-tombstones that delete it. The files are listed in runs, newest first, each of which has a row at most once. Entries are compared
-by their ranks (key digest and version), and an overlay holds the newer ones in memory. Nothing is merged or copied: a scan reads
-only its columns, and leaves out what is replaced, deleted or expired.
+The tail is kept in memory. A "tombstone" is an entry that deletes a row. The files are listed in runs, newest first, each of
+which has a row at most once. Entries are compared by their "ranks" (key digest and version), and an "overlay" holds the newer
+ones in memory. Nothing is merged or copied: a scan reads only its columns, and leaves out what is replaced, deleted or expired.
 """
 
 import threading

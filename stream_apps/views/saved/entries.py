@@ -1,9 +1,7 @@
 """Defines the entries of which a view's saved rows consist, and builds them from result records or from rows of Cassandra.
 
-An entry is one version of a row: its cells (the columns as Cassandra stores them, described by the view's layout), its version,
-and the columns below.
-
-A deletion is a tombstone: all its cells are null, so that nothing of an erased row is stored again.
+An entry has the cells of a row, its version, and the columns below. A deletion is a "tombstone": all its cells are null, so that
+nothing of an erased row is stored again.
 """
 
 from decimal import MAX_PREC, Context, Decimal

@@ -1,8 +1,7 @@
 """Reads and writes the folder with a view's saved rows in the storage. Importing this loads neither DuckDB nor Arrow.
 
-Saved rows are the view's result topic up to some offsets, compacted into Parquet files. A list names these files, in runs that
-each have a row at most once. The rows of a view with expiring events are required for recovery. Those of other views are
-optional: they only speed up scans, and may be discarded.
+A "list" names the Parquet files, in runs that each have a row at most once. The rows of a view with expiring events are required
+for recovery. Those of other views are optional: they only speed up scans, and may be discarded.
 
     GROUP/ID/views/NAME/VERSION.json             a list; only the newest counts
     GROUP/ID/views/NAME/VERSION-DIGEST.parquet   rows that were written for the list of that version

@@ -1,8 +1,7 @@
 """Reads all rows of a view without Cassandra: its saved rows, and the later records of its result topic.
 
-Saved rows are Parquet files in the storage, which cover the result topic up to some offsets. Both are read as entries: versions
-of a row, or tombstones that delete it. A merge keeps the newest entry of each row. The layout describes the view's columns and
-keys. Frozen rows are the results of expired events.
+Saving uses it, and so do the commands that need a view's published rows. Both sources are read as entries, and a merge keeps the
+newest entry of each row.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
 """Finds the newest entry of each row by Cassandra's rule: the highest version wins, and among equal ones a tombstone.
 
-An entry is one version of a row of a view, from its saved files or its result topic; a tombstone is an entry that deletes the
-row. Rows are identified by the digest of their primary key. A merge can also compare the entries with the rows that Cassandra
-has.
+`history` and `saving` merge saved files and result records with it. A "tombstone" is an entry that deletes its row. Rows are
+identified by the digest of their primary key. A merge can also compare the entries with the rows that Cassandra has.
 """
 
 import tempfile

@@ -1,7 +1,7 @@
 """Finds which entries of a view are replaced by newer ones, so that a scan can skip them without merging files.
 
-An entry is one version of a row, or a tombstone that deletes it. Rows are identified by the 128-bit digest of their primary key.
-The highest version wins, and among equal versions a tombstone, as in Cassandra.
+`current` uses it for queries. Rows are identified by the 128-bit digest of their primary key. The highest version wins, and among
+equal versions a deletion (a "tombstone"), as in Cassandra.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,7 @@
 """Writes a view's saved rows: its result topic, compacted into Parquet files. Functions block, and raise `FluvialError`.
 
-The files hold entries: versions of a row, or tombstones that delete it. A list names the files, in runs that each have a row at
-most once. A history (`RowHistory`) is the saved rows together with the later records of the topic. It has a gap if records
-between the two are lost. Optional rows only speed up scans; required ones are needed for recovery.
+A "list" names the files, in runs that each have a row at most once. A history (`RowHistory`) has a gap if records between the
+saved rows and the tail are lost. "Optional" rows only speed up scans; "required" ones are needed for recovery.
 
 New records become a run. It is merged with the runs before it until each is more than twice as large as the next, so a row is
 written a logarithmic number of times.

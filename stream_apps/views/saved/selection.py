@@ -1,7 +1,6 @@
 """Selects the views whose rows must be saved in the storage, because expired events keep them from being computed again.
 
-A table's horizon is the time before which its events have expired. A manifest is the record that describes a checkpoint.
-Importing this module loads neither DuckDB nor Arrow.
+The background task that saves rows uses it, and so do snapshots. Importing this module loads neither DuckDB nor Arrow.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,8 +1,7 @@
 """Lets workers save the rows of their views in the background.
 
-Saved rows are a view's result topic, compacted into Parquet files in the storage. They are required for views whose events
-expire, and saved at each interval. For other views they are optional and only speed up scans, so they are saved once many or old
-records have accumulated.
+Saved rows are required for views whose events expire, and saved at each interval. For other views they are optional and only
+speed up scans, so they are saved once many or old records have accumulated.
 """
 
 import asyncio

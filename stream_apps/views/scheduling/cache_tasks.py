@@ -1,6 +1,6 @@
 """What a worker does for its disk cache: compressing, early checkpoints, backpressure, and the files of earlier processes.
 
-The cache holds the files (segments) of tables and views. A new file is unsent until a checkpoint uploads it, and cannot be
+The cache holds the files (segments) of tables and views. A new file is "unsent" until a checkpoint uploads it, and cannot be
 evicted before. So many unsent files trigger a checkpoint, and even more make batches wait. The cache folders of stopped workers
 are deleted after a while, or at once after an erasure, because they may hold erased rows.
 """

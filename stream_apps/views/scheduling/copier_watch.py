@@ -1,7 +1,7 @@
 """Holds back the clock of a view that uses ``now()`` while a copier of its tables is behind.
 
-A copier is the service that copies an external topic (the source) into a topic of fluvial (the copy). If ``now()`` advanced while
-records wait in the source, a view that looks for silent devices would report devices that have sent events.
+If ``now()`` advanced while records wait in the copier's source, a view that looks for silent devices would report devices that
+have sent events.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""Decides when a worker writes expiry marks, which move a table's horizon: the time before which its events have expired.
+"""Decides when a worker writes expiry marks, which move a table's horizon.
 
 Only the written records have an effect, so this decision may use clocks and declarations. Nothing expires during a table's first
 import, or while a view of the table is stopped. A table's history (`TableHistory`) has its horizon, and the times of its records.

@@ -1,7 +1,5 @@
 """Decides which views rest: they need no refresh yet, because their last one is recent enough for their ``lag``.
 
-The lag of a view is how long its changes may wait for a refresh.
-
 Time is divided into periods of a view's lag, counted from 1970, and the view gets one epoch in each period. So views with equal
 lags share their barriers, all workers agree without talking, and the first change after a quiet period is published at once.
 

@@ -3,9 +3,9 @@
 A view gets its next barrier when the worker's partitions have finished the last. So under load, epochs grow instead of queueing.
 Only the records in the log have an effect on the view. So this decision may use clocks, and none of it is in a checkpoint.
 
-An epoch's number consists of a time and an era; a new era lets the time go back after a wrong clock. A view's clock (``now()``)
-is the time of its epoch. A view's parts are its own plan and those of the views that it reads. A view is a bystander while it
-only has work because another reader of these has begun an epoch. ``own`` is a view's progress in this worker's partitions.
+An epoch's number consists of a time and an "era"; a new era lets the time go back after a wrong clock. A view's clock (``now()``)
+is the time of its epoch. A view is a "bystander" while it only has work because another reader of its parts has begun an epoch.
+``own`` is a view's progress in this worker's partitions.
 """
 
 import logging

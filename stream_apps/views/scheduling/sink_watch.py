@@ -2,8 +2,6 @@
 
 Such a view gets a lag until its sink has caught up. Its epochs then grow with the load, so a row that keeps changing is published
 less often, and the backlog of the sink stays short.
-
-A sink is the service that writes a view's result topic to Cassandra. A lag is how long a view's changes may wait for a refresh.
 """
 
 import math

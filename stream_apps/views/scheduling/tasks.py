@@ -3,10 +3,9 @@
 A timer writes the due marks once a second. While the process has CPU time to spare, an early flush does so more often.
 
 `ViewTasks` is the worker's extension that connects the other modules of this package to its timers and batches. It also writes
-expiry marks, looks after the disk cache, and tunes how the worker fetches and publishes. A flush writes the marks that are due. A
-round is the epochs that a worker's views begin together. A position says how far a view has published, and is committed with the
-offsets. A view rests while its lag lets it wait. A pack is a router's batch of records for one task. A visit is a background task
-for one partition.
+expiry marks, looks after the disk cache, and tunes how the worker fetches and publishes. A "flush" writes the marks that are due.
+A "round" is the epochs that a worker's views begin together. A "position" says how far a view has published, and is committed
+with the offsets. A view "rests" while its lag lets it wait. A "visit" is a background task for one partition.
 """
 
 import asyncio

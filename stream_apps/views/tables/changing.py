@@ -1,7 +1,7 @@
 """A table with a primary key: each record replaces or deletes a row. Its scope and id are two hashes of that key.
 
-The scope and the id are the numbers by which the table's store sorts and finds a row. The horizon is the time before which a
-table's events have expired.
+The base class, `StoredTable`, has the store, the history and the checkpoints. `_replace_versions` is the core: it reads the
+stored rows of a batch's keys, orders them and the records by version, and returns an update for each record that wins.
 """
 
 from collections import Counter
@@ -189,6 +189,7 @@ class ChangingTable(StoredTable):
         return records, Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids))
 
     def _replace_versions(self, records: pa.Table, offsets: I64) -> pa.Table:
+        """Store the records that replace or delete rows, and return the changes, including those of hidden rows."""
         table = self.declared
         records, regions = self._add_keys(records)
         if table.has_change_data:

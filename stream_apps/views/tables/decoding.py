@@ -1,4 +1,4 @@
-"""Converts decoded events to the Arrow types of their table's columns."""
+"""Converts decoded events to the Arrow types of their table's columns, so that they can be stored or compared with rows."""
 
 import numpy as np
 import pyarrow as pa

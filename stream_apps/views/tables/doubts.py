@@ -1,9 +1,7 @@
 """Finds and counts the rows of an external table that may differ from the source. All functions are pure.
 
-A doubt is the reason why a row may differ. It is stored with the row, so it ends when a later record settles it. It never
-influences which rows views see.
-
-An external table is copied from a topic that another system owns, such as the change data of a database.
+`ChangingTable` stores a doubt with its row, so the doubt ends when a later record settles it. It never influences which rows
+views see.
 """
 
 from collections import Counter

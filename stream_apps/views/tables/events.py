@@ -5,9 +5,8 @@ a run are below those of the next. If the identity includes the time, the scope 
 their own index. Any other identity needs a separate index, so that the files of the rows still cover short times. So do retry
 ids, from the first event that has one.
 
-An event's identity is the columns by which a repeated event is recognised. A retry id is a header by which a table recognises a
-record that was sent again. Rows are stored in the order of scope (a hash), position and id, in runs: the sorted rows of one write
-or merge.
+`EventTable.receive` is the core: it drops retries, divides the other events into new ones and duplicates (`_identify`), refuses
+the duplicates with other values, and stores the new events. The base class, `StoredTable`, has the history and the checkpoints.
 """
 
 from bisect import bisect_right

@@ -9,9 +9,6 @@ table keeps the key and the version as a hidden row, until the horizon has passe
 
 A deleted key is remembered in the same way, from the next step of the horizon on. A record that was sent before that moment is
 behind the horizon by the time its key is forgotten. So no repeated or delayed record brings a row back.
-
-A changing table is one with a primary key, whose records replace and delete rows. The horizon is the time before which a table's
-events have expired.
 """
 
 from typing import NamedTuple

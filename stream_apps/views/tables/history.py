@@ -3,8 +3,7 @@
 A column that was not declared for a while reads as null in the rows of that time. That is only the truth if their records did
 not have it, so each period lists the schemas with which its records were written. `completeness` draws the conclusions.
 
-A period is the records of which the same columns are stored. The horizon is the time before which a table's
-events have expired. A pack is a record of a task topic that holds many records of the table's own topic, its origin.
+A "period" is the records of which the same columns are stored. Each `StoredTable` has a history, which its checkpoints include.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,4 @@
-"""Compares positions in the own topic of a routed table: an offset for each partition. Added partitions begin at 0.
-
-A routed table is one whose records a router copies into a task topic. Its own topic is called its origin.
-"""
+"""Compares positions in the origin of a routed table, which have an offset for each partition. Added partitions begin at 0."""
 
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest

@@ -2,8 +2,6 @@
 
 Each column has the value of the newest record that states it, in whatever order the records arrive. So a row remembers the
 versions of those columns that are older than the row itself. This is a last-writer-wins map.
-
-A changing table is one with a primary key, whose records replace and delete rows.
 """
 
 import json

@@ -2,9 +2,6 @@
 
 Each row remembers its last records that had a retry id. Unlike an index of all retry ids, this does not grow with the updates.
 All functions are pure.
-
-A changing table is one with a primary key, whose records replace and delete rows. A retry id is a header by which a table
-recognises a record that was sent again.
 """
 
 import numpy as np

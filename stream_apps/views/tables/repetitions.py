@@ -2,9 +2,6 @@
 
 An event with equal values is a *repetition*, and is dropped. One with other values is a *conflict*. Only `replacements` change
 a stored event, so the table refuses a conflict, which is then kept as a dead letter.
-
-An event's identity is the columns by which a repeated event is recognised. A retry id is a header by which a table recognises a
-record that was sent again.
 """
 
 from collections import defaultdict

@@ -2,8 +2,6 @@
 
 Only a record that asks for it does so, and only if its values differ. Otherwise it is a repetition, so a correction can be
 repeated. The outcome is the same as if the records had come one by one.
-
-An event's identity is the columns by which a repeated event is recognised.
 """
 
 from dataclasses import dataclass

@@ -1,8 +1,7 @@
 """The rows of a table in one partition: what tables of events and changing tables have in common.
 
-A table applies records to its store (its rows in sorted files), and returns the changes for its views. A changing table is one
-with a primary key, whose records replace and delete rows. A fork is a copy that shares the table's files. A pack is a record of a
-task topic that holds many records of the table's own topic, its origin.
+A table applies records to its store, and returns the changes for its views. Workers do that through `runtime.table_updates`, and
+commands and queries get tables from `deployment.table_reader`.
 """
 
 import copy

@@ -1,7 +1,7 @@
 """Finds the records in some packs that a stored table has not had yet. That follows from its history and its log alone.
 
-A pack is a record of a task topic that holds many records of the table's own topic, its origin. A slot identifies one of these
-records: it is the offset of the pack, followed by the record's index there.
+`runtime.table_updates` uses it to drop what routers have repeated. A "slot" identifies a record in a pack: it is the offset of
+the pack, followed by the record's index there.
 """
 
 import logging

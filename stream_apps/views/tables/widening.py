@@ -1,4 +1,7 @@
-"""Which types the stored values of a column can get. Importing this loads neither DuckDB nor Arrow."""
+"""Which types the stored values of a column can get. Importing this loads neither DuckDB nor Arrow.
+
+A table checks this when it restores rows under an edited declaration, and `fluvial apply` when it plans such an edit.
+"""
 
 from collections.abc import Iterator
 

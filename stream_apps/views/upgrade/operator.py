@@ -2,6 +2,8 @@
 
 A worker of 0.3 may have published rows beyond its last checkpoint, so the next worker must repeat them exactly. 0.3 had no
 epochs, a shuffle topic for each view, and a copy of the table in each view. Version 2 differs only in that it begins with epochs.
+
+Each class overrides the few methods in which such a view differs from `EpochInput`, `ViewRunner` or `ViewOperator`.
 """
 
 from collections import defaultdict

@@ -3,8 +3,9 @@
 The events of a `Fold` are in nested rows, and have no ids unless one of its expressions can fail. They are numbered anew, in an
 order that keeps that of each key and period, on which sums of doubles depend.
 
-A `Fold` is a node that aggregates events by key and period. A nested (packed) row holds many of its events, in lists. A fork is a
-view's own version of a stored table, in the present format.
+`first_state` builds a table from such copies, and the operator of such a view converts its own. A `Fold` is a node that
+aggregates events by key and period. A "nested" (packed) row holds many of its events, in lists. Here, a "fork" is a view's own
+version of a stored table, in the present format.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -3,8 +3,7 @@
 `BatchScheduler` calls `process`, `publish` and `acknowledge` in this order. The timer that writes marks, and the lanes in which
 views catch up, use single steps such as `parse` and `encode`.
 
-A stage runs the tables and views of one partition. A revision is a version of the deployment, with its own schemas, which
-``writers`` encode. Extensions are hooks that tables and views add to the worker. A span is a part of a distributed trace.
+Each revision has its own schemas, which ``writers`` encode. "Extensions" are hooks that tables and views add to the worker.
 """
 
 import asyncio

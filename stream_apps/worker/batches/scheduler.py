@@ -4,8 +4,8 @@ A batch first waits for its admission, which limits the unfinished batches of th
 partition, where later batches can join it. The worker's extensions may delay a small batch for that purpose. With the partition's
 lock, `BatchPath` then processes it and publishes its output. Partitions run concurrently.
 
-A partition is paused if it has too many invalid records (a bad range), and stops at a seal, the mark of a resize. After any other
-error, its state is dropped. Live batches come from the worker's consumer; `catch_up` gets older ones from another reader.
+A partition is paused at a bad range, and stops at a seal. After any other error, its state is dropped. Live batches come from the
+worker's consumer; `catch_up` gets older ones from another reader.
 """
 
 import asyncio

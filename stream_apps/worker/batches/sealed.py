@@ -1,8 +1,7 @@
 """Stops a worker's partitions at a seal, and writes their last checkpoints.
 
-A seal is a mark that `fluvial apply` writes into each partition before a resize takes over its state. Processing a batch with a
-seal raises `SealedError`. While a partition is stopped, the worker reports an expected wait, so that it does not count as
-stalled.
+Processing a batch with a seal raises `SealedError`. While a partition is stopped, the worker reports an expected wait, so that it
+does not count as stalled.
 """
 
 import logging

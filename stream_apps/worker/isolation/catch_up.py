@@ -1,7 +1,7 @@
 """Reads the records for tables and views that are behind, while the worker's consumer stays with the newest (live) records.
 
-Usually, a view that is behind its table runs in a lane, a thread of its own. The lane takes batches from `RecentBatches`, which
-keeps the last ones in memory, or else reads them from Kafka with the function of `choose_batch_reader`.
+Usually, a view that is behind its table runs in a lane. The lane takes batches from `RecentBatches`, which keeps the last ones in
+memory, or else reads them from Kafka with the function of `choose_batch_reader`.
 
 Everything else catches up inside the stage that runs its partition, through the `CatchUpReader`. Each of its batches waits for
 the partition's lock, and meanwhile the live offset moves on. Under steady traffic, the reader would never reach that offset. So

@@ -1,9 +1,8 @@
 """A lane runs some views of one partition that are slow, failing or behind, outside the partition's lock and threads.
 
-The partition's main stage runs its tables and views, each as a branch with its own offset. A view in a lane is suspended there:
-its branch is only a snapshot. The lane restores these snapshots in a stage of its own. After each batch, it publishes the output,
-waits for Kafka, and only then replaces the snapshots in the main stage. So a lane can be abandoned at any moment: the next one,
-here or on another worker, continues from these snapshots.
+A view in a lane is suspended in the partition's main stage: its branch is only a snapshot. The lane restores these snapshots in a
+stage of its own. After each batch, it publishes the output, waits for Kafka, and only then replaces the snapshots in the main
+stage. So a lane can be abandoned at any moment: the next one, here or on another worker, continues from these snapshots.
 
 `ViewIsolation` creates lanes and calls `advance`. When the views have reached the main stage's live offset, `return_views` lets
 them run there again. A view is paused from a failure until a retry succeeds.

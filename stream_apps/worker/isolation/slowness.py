@@ -1,4 +1,4 @@
-"""Decides which views of a topic are slow, so that the worker moves them to a lane, a thread of their own.
+"""Decides which views of a topic are slow, so that the worker moves them to a lane.
 
 It judges by laps, which a `Stopwatch` measures: a lap is the time that a view takes for about one refresh. A view that is slow in
 one partition counts as slow in all partitions of the topic, so that the others need not find it out.

@@ -3,8 +3,8 @@
 Only what the view itself causes counts: the CPU time of its thread, and the waits of its Python functions. A cold cache and
 a busy machine delay all views, and lanes would repeat shared work just when time is short.
 
-A worker uses these times to move slow views to lanes, which are threads of their own. It can also interrupt a lap that takes too
-long, by ending the SQL statement that the view is running.
+A worker uses these times to move slow views to lanes. It can also interrupt a lap that takes too long, by ending the SQL
+statement that the view is running.
 """
 
 import threading

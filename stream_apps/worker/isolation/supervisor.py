@@ -1,9 +1,8 @@
 """Suspends the views of a worker that would hold back others, and gives every suspended view a lane.
 
-A stage runs the tables and views of one partition, each as a branch. A view that is slow, behind, being built or failing is
-suspended: the stage keeps only its snapshot, and a lane continues it in another thread until it can return. This module starts,
-drives and ends the lanes. A lap is the time that a view takes for about one refresh, as a `Stopwatch` measures it. An allowance
-is extra time that a partition's laps may take without counting as slow, and it decays over time.
+A view is suspended if it is slow, behind, being built or failing. This module starts, drives and ends the lanes. A "lap" is the
+time that a view takes for about one refresh, as a `Stopwatch` measures it. An "allowance" is extra time that a partition's laps
+may take without counting as slow, and it decays over time.
 """
 
 import asyncio

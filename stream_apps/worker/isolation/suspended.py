@@ -1,8 +1,7 @@
 """The placeholder for a view that is slow, behind or failing, and the record of a view's failure.
 
-Such a view is suspended: a lane continues it in another thread, and the stage of its partition keeps a `SuspendedOperator` in its
-place. Checkpoints, commits and metrics read this snapshot, so they never wait for the view. A view that has failed also has a
-`Pause`, which delays its retries. A component is the state of one table or view in a checkpoint.
+While a lane continues such a view, the stage of its partition keeps a `SuspendedOperator` in its place. Checkpoints, commits and
+metrics read this snapshot, so they never wait for the view. A view that has failed also has a `Pause`, which delays its retries.
 """
 
 from collections.abc import Mapping

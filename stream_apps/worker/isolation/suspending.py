@@ -1,7 +1,7 @@
 """Suspends and resumes views: replaces their running branches by snapshots, and restores running branches from snapshots.
 
-A stage runs one partition, with a branch for each table and view. A view is suspended while a lane continues it in another
-thread. Views at the same offset join, which means that they give up their own copies of the state that they have in common.
+The supervisor and its lanes call these functions. Views at the same offset "join", which means that they give up their own copies
+of the state that they have in common.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """The request by which a worker asks its views for the marks that are due, which is called a flush.
 
-A view is *dirty* while its state has a change that is not published yet. A flush publishes no rows itself. It writes a mark into
-the log, and the view refreshes and publishes its rows when the worker reads that mark.
+A flush publishes no rows itself. It writes a mark into the log, and the view refreshes and publishes its rows when the worker
+reads that mark.
 """
 
 from collections.abc import Mapping

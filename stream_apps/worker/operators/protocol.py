@@ -1,7 +1,7 @@
 """The interface of a stage's operators, and what flows through them.
 
-A stage runs one partition in a worker. For each table and view (a step), it has a branch with an `Operator`. The operator
-gets each batch as a `Flow`, and adds what is to be published to a `StageOutput`. A stage calls its methods in this order::
+The `Operator` of a table or view (a step) gets each batch as a `Flow`, and adds what is to be published to a `StageOutput`. A
+stage calls its methods in this order::
 
     __init__     once, with its step and an `OperatorContext`, when the worker is assigned the partition
     restore      at most once, if the checkpoint has a state with the operator's name

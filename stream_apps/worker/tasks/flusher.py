@@ -1,7 +1,7 @@
 """Publishes the marks at which dirty views refresh, by a timer and at the end of a bounded run.
 
-A view is dirty while it has changes that are not published. A flush asks the views of a partition's stage for the marks that are
-due, and writes these into the log. The rows follow when the worker reads the marks. A bounded run stops at the end of the log.
+A "flush" asks the views of a partition's stage for the marks that are due, and writes these into the log. The rows follow when
+the worker reads the marks.
 """
 
 import asyncio
