@@ -43,7 +43,9 @@ def audit(
     consistency: Annotated[
         Level | None, typer.Option(help="Consistency level. [setting: cassandra.read_consistency]")
     ] = None,
-    wait: Annotated[float, typer.Option(min=0, help="Seconds to wait until the sink has caught up.")] = SINK_SECONDS,
+    wait: Annotated[
+        float, typer.Option(min=0, help="Seconds to wait until workers and sinks have caught up.")
+    ] = SINK_SECONDS,
     limit: Annotated[
         int, typer.Option(min=0, help="The maximum number of differences to show for each.")
     ] = DIFFERENCES,

@@ -8,9 +8,10 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from fluvial.base.formats.durations import DAY_US
 from fluvial.stream_apps.plan.views.nodes import Map, columns_in, is_number, is_time
 from fluvial.stream_apps.plan.views.rules.folds import WIDEST_US, measure_bucket
-from fluvial.stream_apps.views.storage.hashing import DAY_US, as_array, as_integers
+from fluvial.stream_apps.views.storage.hashing import as_array, as_integers
 from fluvial.stream_apps.views.tables.fold_input import floor_times
 
 # The start of the year 10000. Only DuckDB knows what becomes of infinity, and at which times it fails.

@@ -12,13 +12,13 @@ from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.base.formats.columnar.columns import read_only, repeat_number
 from fluvial.base.formats.columnar.hashing import hash_spans
 from fluvial.base.formats.columnar.records import F64, I64, U8, Spans
+from fluvial.base.formats.durations import DAY_US
 from fluvial.stream_apps.plan.views.nodes import ID, Access
 from fluvial.stream_apps.views.storage.kernels import mix_into, mix_strings_into
 
 # Positions are between −LAST and LAST, so that adding any distance fits an int64.
 LAST = 1 << 61
 _NULL_HASH = 0x2F6B7C1D5A3E9481
-DAY_US = 86_400_000_000
 # The ids of the most common types.
 _INTEGER_TYPES = frozenset(kind.id for kind in (pa.int32(), pa.int64(), pa.date32(), pa.timestamp("us")))
 _WORD_TYPES = frozenset(kind.id for kind in (pa.int64(), pa.timestamp("us")))

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from fluvial.base.formats.durations import DAY_US
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.changes import starts_of
-from fluvial.stream_apps.views.storage.hashing import DAY_US
 from fluvial.stream_apps.views.storage.net_changes import NetChanges
 from fluvial.stream_apps.views.storage.runs import Page, choose_block_rows, compute_statistics
 from fluvial.stream_apps.views.storage.segments import Segment

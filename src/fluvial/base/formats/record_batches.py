@@ -470,10 +470,9 @@ def _parse(
     return row, -1
 
 
-# A mark is a record with a null value and the first of these headers (a time, epoch ms); in shuffle topics also the second.
+# A mark is a record with a null value and this header, which has a time in epoch ms.
 # Old topics have such records with other times, the ticks, which readers skip.
 TICK_HEADER = "fluvial-tick"
-UPSTREAM_HEADER = "fluvial-upstream"
 
 
 def header_value(records: RecordColumns, row: int, name: str) -> bytes | None:

@@ -27,7 +27,8 @@ from numpy.typing import NDArray
 from fluvial.base.formats.columnar.arrow import LazyKernel, arrow_array, arrow_type, spans_to_binary
 from fluvial.base.formats.columnar.decimals import DECIMAL_BYTES, decimal_words
 from fluvial.base.formats.columnar.records import I64, U8, Mask, Spans
-from fluvial.base.query.plan import DAY_MS, QueryError
+from fluvial.base.formats.durations import DAY_MS
+from fluvial.base.query.plan import QueryError
 
 # Bytes per cell.
 _WIDTHS = {

@@ -27,7 +27,6 @@ MAX_READS = 10_000
 MAX_KEYS = 10_000
 
 Order = Literal["newest", "oldest"]
-DAY_MS = 86_400_000
 
 
 class QueryError(FluvialError):
