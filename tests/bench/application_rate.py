@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -30,12 +31,15 @@ from application_workloads import open_workload
 from bench import Bench, Result
 from processes import MeasuredFailedError, Service
 from rate_search import list_falling_rates, search_rate
+from social_input import SocialInput
 from topic_counters import DecodeRow, TopicCounter, follow_topic, prepare_avro_decoder
 
 from fluvial.stream_apps.plan.views.results import view_schema
 
 APPLICATION = "social"
 MAX_P99_MS = 5_000
+LAG = "30 seconds"
+MAX_P99_MS_WITH_LAG = 40_000
 FIRST_RATE = 4_000
 # These are shares of the full trial's duration.
 SEARCH_SHARE = 0.1
@@ -47,6 +51,7 @@ FLINK_SETTINGS = {"table.exec.mini-batch.allow-latency": "1 s"}
 PATHWAY_SETTINGS = {"PATHWAY_THREADS": "2"}
 MEDIAN = "median delay of the slowest view, ms"
 P99 = "99th percentile of the slowest view, ms"
+ROW_COST = "CPU time of Cassandra for a changed row, µs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +63,11 @@ class LiveSystem:
     counters: Counters
     result_topics: Sequence[str]
     check_rows: Callable[[], int]
+    max_p99_ms: int = MAX_P99_MS
+
+    def count_results(self) -> list[int]:
+        """Return the number of records in each result topic."""
+        return [load.records_in(self.application.deployment.settings.kafka, topic) for topic in self.result_topics]
 
 
 StartSystem = Callable[[Bench], AbstractContextManager[LiveSystem]]
@@ -68,20 +78,25 @@ def measure_rate(start_system: StartSystem, bench: Bench) -> Result:
     seconds = bench.sizes.rate_seconds
     for rate in list_falling_rates(bench.sizes.first_rate or _estimate_rate(start_system, bench)):
         with start_system(bench) as system:
-            run = _try_rate(bench, system, Traffic(rate, seconds, has_failed=partial(_has_failed, seconds)))
-            if run is None:
-                continue
-            _wait_until_quiet(system.application, system.service, system.result_topics)
+            earlier_rows = sum(system.count_results())
+            with bench.server_usage() as usage:
+                has_failed = partial(_has_failed, seconds, system.max_p99_ms)
+                run = _try_rate(bench, system, Traffic(rate, seconds, has_failed=has_failed))
+                if run is None:
+                    continue
+                _wait_until_quiet(system.application, system.service, system.result_topics)
+            row_cost = 1e6 * usage["CPU seconds of Cassandra"] / (sum(system.count_results()) - earlier_rows)
             note = f"all {system.check_rows():,} rows equal SQL"
         figures = {MEDIAN: run.slowest_median_ms, P99: run.slowest_p99_ms, LONGEST_DELAY: run.longest_delay_ms}
+        figures |= {**usage, ROW_COST: row_cost}
         return Result("", rate * seconds, seconds, sum(run.cores), run.peak_mb, note, figures=figures)
-    raise MeasuredFailedError(f"no rate keeps the 99th percentile under {MAX_P99_MS:,} ms")
+    raise MeasuredFailedError("the delay is too long at any rate")
 
 
-def _has_failed(seconds: int, delays_ms: Sequence[float]) -> bool:
+def _has_failed(seconds: int, max_p99_ms: int, delays_ms: Sequence[float]) -> bool:
     """Return whether more than a hundredth of a full trial's probes are late already."""
     warm_up_seconds = round(WARM_UP_SHARE * seconds)
-    return sum(delay >= MAX_P99_MS for delay in delays_ms[warm_up_seconds:]) > seconds / 100
+    return sum(delay >= max_p99_ms for delay in delays_ms[warm_up_seconds:]) > seconds / 100
 
 
 def _estimate_rate(start_system: StartSystem, bench: Bench) -> int:
@@ -107,7 +122,7 @@ def _try_rate(bench: Bench, system: LiveSystem, traffic: Traffic) -> LiveRun | N
     bench.echo(
         f"    the median was {run.slowest_median_ms:,.0f} ms, and the sender was up to {run.sender_delay_ms:,.0f} ms late"
     )
-    return run if run.slowest_p99_ms < MAX_P99_MS else None
+    return run if run.slowest_p99_ms < system.max_p99_ms else None
 
 
 def _wait_until_quiet(application: Application, service: Service, topics: Sequence[str]) -> None:
@@ -126,9 +141,9 @@ def _wait_until_quiet(application: Application, service: Service, topics: Sequen
 
 
 @contextmanager
-def start_into_cassandra(bench: Bench) -> Iterator[LiveSystem]:
+def start_into_cassandra(bench: Bench, declarations: str | None = None) -> Iterator[LiveSystem]:
     """Run `fluvial run`."""
-    with _open_feed(bench) as application:
+    with _open_feed(bench, declarations=declarations) as application:
         application.catch_up()
         deployment = application.deployment
         topics = [view.result_topic for view in application.catalog.views]
@@ -137,6 +152,18 @@ def start_into_cassandra(bench: Bench) -> Iterator[LiveSystem]:
             deployment.start("run") as service,
         ):
             yield LiveSystem(application, service, counters, topics, lambda: asyncio.run(application.check()))
+
+
+@contextmanager
+def start_with_lag(bench: Bench) -> Iterator[LiveSystem]:
+    """Run `fluvial run` with `LAG` in every view."""
+
+    def add_lag(view: re.Match[str]) -> str:
+        return f"{view['name']} WITH (lag = '{LAG}'{', ' if view['options'] else ') '}"
+
+    declarations = re.sub(r"(?P<name>VIEW \w+) (?P<options>WITH \()?", add_lag, SocialInput.declarations.read_text())
+    with start_into_cassandra(bench, declarations) as system:
+        yield replace(system, max_p99_ms=MAX_P99_MS_WITH_LAG)
 
 
 @contextmanager
@@ -212,10 +239,14 @@ def start_pathway(bench: Bench) -> Iterator[LiveSystem]:
 
 @contextmanager
 def _open_feed(
-    bench: Bench, partitions: int | None = None, encoder: PrepareEncoder = prepare_encoder
+    bench: Bench,
+    partitions: int | None = None,
+    encoder: PrepareEncoder = prepare_encoder,
+    declarations: str | None = None,
 ) -> Iterator[Application]:
     """Traffic changes its topics, so they are not kept."""
-    setup = replace(open_workload(APPLICATION, bench).setup, is_kept=False, partitions=partitions, encoder=encoder)
+    usual = open_workload(APPLICATION, bench).setup
+    setup = replace(usual, is_kept=False, partitions=partitions, encoder=encoder, declarations=declarations)
     with open_application(bench, setup) as application:
         application.publish_initial_rows()
         yield application

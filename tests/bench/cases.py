@@ -280,7 +280,10 @@ RATES: Mapping[str, Case] = {
     "rate-kafka": Case(partial(application_rate.measure_rate, application_rate.start_into_kafka), "rate"),
     "rate-flink": Case(partial(application_rate.measure_rate, application_rate.start_flink), "rate"),
     "rate-pathway": Case(partial(application_rate.measure_rate, application_rate.start_pathway), "rate"),
-    "rate-cassandra": Case(partial(application_rate.measure_rate, application_rate.start_into_cassandra), "rate"),
+    "rate-cassandra": Case(
+        partial(application_rate.measure_rate, application_rate.start_into_cassandra), "rate", has_releases=True
+    ),
+    "rate-lag": Case(partial(application_rate.measure_rate, application_rate.start_with_lag), "rate"),
 }
 DELAYS: Mapping[str, Case] = {
     "application-live": Case(partial(buildings.measure_live, 200), "application-live"),
@@ -369,7 +372,7 @@ VIEWS["view-memory"] = Case(partial(views.measure_in_stages, "memory", "median",
 # In the middle of its window.
 SLOW_VIEWS = {"view-live-hour-median": Case(partial(views.measure_live, "live-hour-median", 5_000, 1_800), "views")}
 SLOW_VIEWS["buildings-small-cache"] = Case(buildings.measure_small_cache, "buildings")
-SLOW_VIEWS["buildings-100-views"] = Case(buildings.measure_many_views, "buildings")
+SLOW_VIEWS["buildings-100-views"] = Case(buildings.measure_many_views, "buildings", has_releases=True)
 SLOW_VIEWS["buildings-four-partitions"] = Case(buildings.measure_four_partitions, "buildings")
 SLOW_VIEWS["buildings-kills"] = Case(buildings.measure_kills, "buildings")
 

@@ -43,7 +43,12 @@ TABLES: Sequence[tuple[Mapping[str, str], Columns]] = (
         {"seconds": attrgetter("seconds"), **RATE, "CPU seconds": attrgetter("cpu_seconds"), **MEMORY},
     ),
     (
-        {f"rate-{program}": label for program, label in PROGRAMS.items()},
+        {f"rate-{program}": label for program, label in PROGRAMS.items()}
+        | {
+            "rate-pathway": "Pathway, into Kafka",
+            "rate-cassandra@other": "the other release",
+            "rate-lag": "with a lag",
+        },
         {
             "highest rate, likes/s": attrgetter("events_per_second"),
             "median, ms": _figure(application_rate.MEDIAN),

@@ -114,6 +114,8 @@ TARGETS = (
     _faster("rate-kafka", "rate-flink", 2),
     _faster("rate-kafka", "rate-pathway", 2),
     _faster("rate-cassandra", "rate-flink", 1),
+    _faster("rate-cassandra", "rate-cassandra@other", 4),
+    _faster("rate-lag", "rate-cassandra@other", 15),
     *_list_live_targets("application-live", 1_000, 2_000),
     _at_most("application-live", application_live.BUSY_CORES, 0.5),
     _at_most("application-live", application_live.IDLE_CORES, 0.05),
@@ -122,6 +124,9 @@ TARGETS = (
     _at_most("one-view-live", application_live.name_median("device_hour"), 250),
     _at_most("one-view-live", application_live.BUSY_CORES, 0.25),
     *_list_live_targets("buildings-100-views", 5_000, 5_000),
+    _grows_at_most(
+        "buildings-100-views", "buildings-100-views@other", application_live.name_median("building_day"), 0.5
+    ),
     _at_most("buildings-100-views", application_live.PEAK_MB, 1_500),
     _grows_at_most("social", "social-small", many_keys.DELAY, 1.3),
     _grows_at_most("social", "social-small", many_keys.CPU_PER_EVENT, 1.3),
@@ -157,7 +162,7 @@ TARGETS = (
         "Nexmark ÷ Flink, geometric mean",
         ALL_CASES,
         lambda results: geometric_mean(compare_rates(results)),
-        at_least=0.75,
+        at_least=1.2,
     ),
     Target(
         "Nexmark ÷ Flink, geometric mean of the queries with state",
