@@ -22,8 +22,9 @@ from fluvial.sinks.rows import InsertPlan, RowBatches
 
 log = logging.getLogger(__name__)
 
-# Each stream becomes an SSTable, which slows reads until it is compacted. So small ones are only for the occasional burst,
-# such as the end of a backfill: at most `SMALL_STREAMS` in `SMALL_STREAM_SECONDS`. Rows are counted per node.
+# Each stream becomes an SSTable, which a node must compact. From `SMALL_STREAM_ROWS` on, that still costs less than CQL, unless
+# the compaction rewrites a large file each time. Such a table only gets small streams for the occasional burst, such as the end
+# of a backfill: at most `SMALL_STREAMS` in `SMALL_STREAM_SECONDS`. Rows are counted per node.
 SMALL_STREAM_ROWS = 2_000
 LARGE_STREAM_ROWS = 50_000
 SMALL_STREAMS = 16
@@ -43,6 +44,7 @@ class BulkLoader:
         self._timeout_seconds = REQUEST_TIMEOUTS_PER_STEP * timeout_seconds
         self._clock = clock
         self._share_of_node = 1.0
+        self._merges_small_files = False
         self._stream_times = deque([-math.inf] * SMALL_STREAMS, SMALL_STREAMS)
         self._paused_until = -math.inf
         self._logged_reason = ""
@@ -51,7 +53,7 @@ class BulkLoader:
     def accepts(self, rows: int) -> bool:
         """Return whether that many rows should be streamed now."""
         now = self._clock()
-        allows_small = now >= self._stream_times[0] + SMALL_STREAM_SECONDS
+        allows_small = self._merges_small_files or now >= self._stream_times[0] + SMALL_STREAM_SECONDS
         least_rows = SMALL_STREAM_ROWS if allows_small else LARGE_STREAM_ROWS
         return now >= self._paused_until and rows * self._share_of_node >= least_rows
 
@@ -84,6 +86,7 @@ class BulkLoader:
         ring = await asyncio.to_thread(read_ring, self._session, self._plan.keyspace)
         self._share_of_node = ring.share_of_node
         schema = await asyncio.to_thread(read_schema, self._session, self._plan)
+        self._merges_small_files = schema.merges_small_files
         async with self._building:  # sorting takes several times the memory of the finished file
             sstable = await asyncio.to_thread(build, schema)
         streams = [

@@ -62,7 +62,7 @@ MAX_CLUSTERING_COLUMNS = 31
 MAX_REGULAR_COLUMNS = 63
 
 _OF_TABLE = "WHERE keyspace_name = ? AND table_name = ?"
-_SELECT_TABLE = f"SELECT id, default_time_to_live FROM system_schema.tables {_OF_TABLE}"  # noqa: S608 — constants
+_SELECT_TABLE = f"SELECT id, default_time_to_live, compaction FROM system_schema.tables {_OF_TABLE}"  # noqa: S608 — constants
 _SELECT_COLUMNS = f"SELECT * FROM system_schema.columns {_OF_TABLE}"  # noqa: S608 — constants
 _SELECT_VIEWS = "SELECT base_table_name FROM system_schema.views WHERE keyspace_name = ?"
 
@@ -72,13 +72,15 @@ class TableSchema:
     """The present schema of a table, as an SSTable needs it.
 
     ``descending`` names the clustering columns that are sorted in descending order. ``regular`` names the columns outside the
-    primary key, in the order of a row's cells.
+    primary key, in the order of a row's cells. ``merges_small_files`` is whether its compaction merges small SSTables with each
+    other, instead of with large ones.
     """
 
     plan: InsertPlan
     id: UUID
     descending: frozenset[str]
     regular: tuple[str, ...]
+    merges_small_files: bool = False
 
     def stored_type(self, column: str) -> StoredType:
         """Return the type of a column."""
@@ -119,4 +121,4 @@ def read_schema(session: Any, plan: InsertPlan) -> TableSchema:
         if cql_type not in (ORDERED_AS if name in plan.clustering else STORED_TYPES):
             raise NotLoadedError(f"column {name} has the type {cql_type}")
     descending = frozenset(column.column_name for column in columns if column.clustering_order == "desc")
-    return TableSchema(plan, table.id, descending, list_names("regular"))
+    return TableSchema(plan, table.id, descending, list_names("regular"), "flush_size_override" in table.compaction)

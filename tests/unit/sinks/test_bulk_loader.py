@@ -31,7 +31,7 @@ def clock():
 @pytest.fixture
 def bulk_loader(monkeypatch, clock):
     monkeypatch.setattr(loader, "read_ring", Mock(return_value=RING))
-    monkeypatch.setattr(loader, "read_schema", Mock())
+    monkeypatch.setattr(loader, "read_schema", Mock(return_value=Mock(merges_small_files=False)))
     monkeypatch.setattr(loader, "build_sstable", Mock(return_value=Mock(tokens=np.array([5]))))
     monkeypatch.setattr(loader, "stream_sstable", AsyncMock(return_value=None))
     return loader.BulkLoader(Mock(), Mock(), 1, clock)

@@ -51,7 +51,7 @@ _QUOTE_OR_SPACE = re.compile(rf"(?P<quoted>{_QUOTED})|(?:\s|--[^\n]*|//[^\n]*|/\
 _STATEMENT = re.compile(rf"(?:{_QUOTED}|[^;])+")
 
 # New in Cassandra 5.0. With these parameters, it works like the size-tiered strategy of older releases.
-_UNIFIED = re.compile(r"'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'")
+_UNIFIED = re.compile(r"'UnifiedCompactionStrategy'[^}]*")
 _SIZE_TIERED = "'SizeTieredCompactionStrategy'"
 
 
@@ -176,8 +176,9 @@ def create_statement(spec: TableSpec) -> str:
     partition_key = ", ".join(map(protect_name, spec.partition_key))
     primary_key = ", ".join([f"({partition_key})", *(protect_name(name) for name, _ in spec.clustering)])
     order = ", ".join(f"{protect_name(name)} {direction.upper()}" for name, direction in spec.clustering)
-    # Time-window compaction would group rows by their write timestamps, which are offsets.
-    compaction = "{'class': 'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'}"
+    # Time-window compaction would group rows by their write timestamps, which are offsets. Without the override, the lowest
+    # level has files as large as four flushed memtables, and every third small bulk load would rewrite such a file.
+    compaction = "{'class': 'UnifiedCompactionStrategy', 'scaling_parameters': 'T4', 'flush_size_override': '1MiB'}"
     return (
         f"CREATE TABLE IF NOT EXISTS {protect_name(spec.name)} (\n    "
         + ",\n    ".join([*columns, f"PRIMARY KEY ({primary_key})"])
