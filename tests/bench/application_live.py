@@ -156,6 +156,12 @@ class LiveTraffic:
         """Send `BATCHES_PER_SECOND` with the probes, once the service has shown the first probe."""
         return asyncio.run(self._measure(service, counters))
 
+    async def send(self) -> None:
+        """Send all events and probes at their times, without watching the views."""
+        async with Publisher(self._deployment.settings.kafka) as publisher:
+            await self._publish(publisher, self._probes.table, self._probes.rows[:1])
+            await self._send(publisher)
+
     async def _measure(self, service: processes.Service, counters: Counters) -> LiveRun:
         traffic = self._traffic
         probes = self._probes

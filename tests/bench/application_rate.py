@@ -143,7 +143,7 @@ def _wait_until_quiet(application: Application, service: Service, topics: Sequen
 @contextmanager
 def start_into_cassandra(bench: Bench, declarations: str | None = None) -> Iterator[LiveSystem]:
     """Run `fluvial run`."""
-    with _open_feed(bench, declarations=declarations) as application:
+    with open_feed(bench, declarations=declarations) as application:
         application.catch_up()
         deployment = application.deployment
         topics = [view.result_topic for view in application.catalog.views]
@@ -169,7 +169,7 @@ def start_with_lag(bench: Bench) -> Iterator[LiveSystem]:
 @contextmanager
 def start_into_kafka(bench: Bench) -> Iterator[LiveSystem]:
     """Run `fluvial worker`."""
-    with _open_feed(bench) as application:
+    with open_feed(bench) as application:
         application.catch_up()
         deployment = application.deployment
         catalog = application.catalog
@@ -189,7 +189,7 @@ def start_flink(bench: Bench) -> Iterator[LiveSystem]:
     """Run one job with all views."""
     workload = open_workload(APPLICATION, bench)
     with (
-        _open_feed(bench, flink_sql.PARTITIONS) as application,
+        open_feed(bench, flink_sql.PARTITIONS) as application,
         flink_sql.start_application_session(
             bench, {**workload.flink_settings, **FLINK_SETTINGS}, flink_sql.SHORT_PAUSES
         ) as flink,
@@ -216,7 +216,7 @@ def start_flink(bench: Bench) -> Iterator[LiveSystem]:
 def start_pathway(bench: Bench) -> Iterator[LiveSystem]:
     """Run one program with all views but the top N."""
     python = environments.python("pathway", bench.echo)
-    with _open_feed(bench, encoder=pathway_topics.prepare_json_encoder) as application:
+    with open_feed(bench, encoder=pathway_topics.prepare_json_encoder) as application:
         kafka = application.deployment.settings.kafka
         prefix = kafka.topic("pathway.")
         topics = {view.name: prefix + view.name for view in application.catalog.views if view.name != "top_posts"}
@@ -238,13 +238,13 @@ def start_pathway(bench: Bench) -> Iterator[LiveSystem]:
 
 
 @contextmanager
-def _open_feed(
+def open_feed(
     bench: Bench,
     partitions: int | None = None,
     encoder: PrepareEncoder = prepare_encoder,
     declarations: str | None = None,
 ) -> Iterator[Application]:
-    """Traffic changes its topics, so they are not kept."""
+    """Yield the social feed with its history in Kafka. Traffic changes its topics, so they are not kept."""
     usual = open_workload(APPLICATION, bench).setup
     setup = replace(usual, is_kept=False, partitions=partitions, encoder=encoder, declarations=declarations)
     with open_application(bench, setup) as application:

@@ -25,6 +25,7 @@ import load
 import many_keys
 import nexmark
 import processes
+import rate_faults
 import restores
 import views
 import visibility
@@ -284,6 +285,7 @@ RATES: Mapping[str, Case] = {
         partial(application_rate.measure_rate, application_rate.start_into_cassandra), "rate", has_releases=True
     ),
     "rate-lag": Case(partial(application_rate.measure_rate, application_rate.start_with_lag), "rate"),
+    "rate-faults": Case(rate_faults.measure_faults, "rate"),
 }
 DELAYS: Mapping[str, Case] = {
     "application-live": Case(partial(buildings.measure_live, 200), "application-live"),
