@@ -1,7 +1,9 @@
 """Counts again which rows and values an edit of one table would lose, while `fluvial apply` is running.
 
 Workers go on storing records after a plan is made. So once all workers enforce a new NOT NULL, `fluvial apply` repeats the plan's
-count on the present rows. Nothing is changed here.
+count on the present rows. It does so by a dry run of the table's rebuild, which stores nothing: the "inputs" find the stored rows
+and the later records, and the "rows" convert these as the table's next generation would. Tables with a router have their own
+classes for both.
 """
 
 from fluvial.base.transport.deployment import APPLY_HINT, DeploymentRecord
