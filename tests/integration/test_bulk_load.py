@@ -1,16 +1,22 @@
 """Streamed rows equal those written with CQL, and whatever cannot be streamed safely is left to CQL."""
 
+import time
 from contextlib import closing
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from cassandra.query import SimpleStatement
 
 from fluvial.base.cassandra import connected
 from fluvial.base.formats.columnar.columns import spans_from_strings
 from fluvial.operations.cluster import ClusterSpec
+from fluvial.sinks.bulk.loader import SMALL_STREAM_ROWS, SMALL_STREAMS, BulkLoader
+from fluvial.sinks.rows import row_batches
+from fluvial.sinks.tables import prepare_insert
 from fluvial.sinks.writer import CassandraWriter
 from support.bulk_loads import ROWS, create_random_table
+from support.running_sink import MINUTE_TARGET, minute_columns, shipped_tables
 from support.servers import disposable_cluster, unique_keyspace
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:Failed creating named tuple")]
@@ -48,6 +54,20 @@ def three_nodes(tmp_path):
 async def write_with_cql(table):
     for batches in table.encode():
         await CassandraWriter(table.session).write(batches)
+
+
+async def test_table_of_a_view_takes_small_streams_without_a_ration(cassandra):
+    with shipped_tables(cassandra) as own, connected(own, "write", keyspace=own.keyspace) as session:
+        plan = prepare_insert(session, own.keyspace, MINUTE_TARGET.table)
+        loader = BulkLoader(session, plan, 30, lambda: 0.0)
+        now_ms = time.time_ns() // 1_000_000
+        for version in range(SMALL_STREAMS + 1):
+            rows = [(f"s{number}", now_ms, version, 0, version) for number in range(SMALL_STREAM_ROWS)]
+            columns, stamps = MINUTE_TARGET.rows(minute_columns(rows))
+            batches = row_batches(plan, columns, np.arange(len(rows)), stamps, now_ms=now_ms, rows_per_batch=100)
+            assert await loader.try_load([batches], now_ms)
+        means = [row.mean for row in session.execute(f"SELECT mean FROM {plan.name}")]
+    assert means == [SMALL_STREAMS] * SMALL_STREAM_ROWS
 
 
 @pytest.mark.parametrize("seed", range(7))
