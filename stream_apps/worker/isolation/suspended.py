@@ -55,6 +55,7 @@ class SuspendedOperator(Operator):
         self.reports_lag = operator.reports_lag
         self.dirty_since_ms = operator.dirty_since_ms
         self.erasures = operator.erasures
+        self.has_temporary_files = operator.has_temporary_files
         self.progress = getattr(operator, "progress", None)
         self._components: Components = {
             name: dict(components[name]) for name in (operator.name, operator.shares) if name

@@ -256,7 +256,8 @@ class CheckpointWriter:
 
 def _postpone(state: PartitionState, now: float) -> bool:
     """Put off the regular checkpoint of a partition if that saves uploads, and return whether it does."""
-    if not any(branch.operator.has_temporary_files for branch in state.stage.branches) or state.has_new_erasures:
+    working = (branch for branch in state.stage.branches if branch.pause is None)
+    if not any(branch.operator.has_temporary_files for branch in working) or state.has_new_erasures:
         return False
     if state.postponed_since is None:
         state.postponed_since = now

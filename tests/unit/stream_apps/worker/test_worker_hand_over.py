@@ -18,6 +18,7 @@ from fluvial.operations.running.waiting import STUCK_SECONDS
 from fluvial.stream_apps.worker.batches.admission import UNFINISHED_BATCHES, Admission
 from fluvial.stream_apps.worker.hand_over import HandOver
 from fluvial.stream_apps.worker.isolation import catch_up
+from fluvial.stream_apps.worker.isolation.suspended import Pause, SuspendedOperator
 from fluvial.stream_apps.worker.partition_state import PartitionState, start_task
 from fluvial.stream_apps.worker.tasks.checkpoint_writer import (
     LONG_PAUSE_SECONDS,
@@ -178,7 +179,7 @@ def test_commands_wait_for_a_postponed_checkpoint() -> None:
 
 async def test_sorted_backlog_does_not_postpone_the_checkpoint_of_an_erasure() -> None:
     state = partition()
-    state.stage.branches = [Mock(operator=Mock(has_temporary_files=True, erasures=1))]
+    state.stage.branches = [Mock(operator=Mock(has_temporary_files=True, erasures=1), pause=None)]
     writer = Mock(_last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
     writer.context.list_states.return_value = [state]
     writer.context.clients.clock.return_value = 0
@@ -186,9 +187,14 @@ async def test_sorted_backlog_does_not_postpone_the_checkpoint_of_an_erasure() -
     writer.write_each.assert_awaited_with([state])
 
 
-async def test_checkpoint_waits_for_the_end_of_a_sorted_backlog_but_not_for_ever() -> None:
+@pytest.mark.parametrize("is_in_lane", [False, True])
+async def test_checkpoint_waits_for_the_end_of_a_sorted_backlog_but_not_for_ever(is_in_lane: bool) -> None:
+    operator = Mock(has_temporary_files=True, erasures=0, shares=None)
+    if is_in_lane:  # as in a rebuild
+        operator = SuspendedOperator(operator, {operator.name: {}})
     sorting, other = partition(), partition()
-    sorting.stage.branches = [Mock(operator=Mock(has_temporary_files=True, erasures=0))]
+    sorting.stage.branches = [Mock(operator=operator, pause=None)]
+    other.stage.branches = [Mock(operator=operator, pause=Pause("its sort will not end soon", 0, 2.0))]
     writer = Mock(_last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
     writer.context.list_states.return_value = [sorting, other]
     for now, expected in ((0, [other]), (60, [other]), (MAX_POSTPONED_SECONDS, [sorting, other])):
