@@ -109,7 +109,7 @@ class BatchPath:
                     return await self.threads.run_alone(run_stage)
                 return await self.threads.run(run_stage)
             except SuspectBatchError as suspicion:
-                await self._look_ahead(stage, suspicion.batch)
+                await self._look_ahead(stage, suspicion.batch, batch.log_end)
             except RegistryUnavailableError as e:  # raised before the state changes
                 if not self._context.app.flow_control.is_active():  # a rebalance or a stop waits for this batch
                     raise
@@ -117,10 +117,10 @@ class BatchPath:
                 with self._context.app.expected_wait("the schema registry is unavailable"):
                     await asyncio.sleep(REGISTRY_RETRY_SECONDS)
 
-    async def _look_ahead(self, stage: PartitionStage, suspect: CheckedRecords) -> None:
+    async def _look_ahead(self, stage: PartitionStage, suspect: CheckedRecords, log_end: int) -> None:
         """Read on after a batch with invalid records, to find out whether so many follow that the partition must pause."""
         read = partial(choose_batch_reader(self._context), TP(stage.plan.topic, stage.partition))
-        await look_ahead(stage.limit, suspect, read, lambda batch: stage.check(self.parse(batch)))
+        await look_ahead(stage.limit, suspect, read, lambda batch: stage.check(self.parse(batch)), log_end)
 
     def _run_stage(self, stage: PartitionStage, batch: FetchedBatch, method: StageMethod) -> BatchOutput:
         if batch.next_offset <= stage.next_offset:

@@ -22,11 +22,12 @@ async def look_ahead(
     suspect: CheckedRecords,
     read_batch: Callable[[int], Awaitable[FetchedBatch]],
     check: Callable[[FetchedBatch], CheckedRecords],
+    log_end: int = 0,
 ) -> None:
     """Check the batches after a ``suspect`` one, which is mostly bad. Return when the limit will let that batch be processed.
 
     ``read_batch`` waits for the records from an offset of the same partition. ``check`` finds the invalid records of a batch, and
-    is called in a thread.
+    is called in a thread. Records are known to exist up to ``log_end``, so a slow read of these is no end of the burst.
 
     Raises:
         BadRangeError: together with the next records, the suspect batch exceeds the limit.
@@ -34,13 +35,16 @@ async def look_ahead(
     clock = asyncio.get_running_loop().time
     deadline = clock() + MAX_SECONDS
     batches = [suspect]
+    quiet_at = clock() + QUIET_SECONDS
     try:
-        async with asyncio.timeout(QUIET_SECONDS) as timeout:
-            while limit.needs_more(batches):
-                batch = await read_batch(batches[-1].next_offset)
-                if batch.next_offset - batch.first_offset >= MIN_SUSPECT_RECORDS:
-                    timeout.reschedule(min(clock() + 2 * QUIET_SECONDS, deadline))
-                batches.append(await asyncio.to_thread(check, batch))
+        while limit.needs_more(batches) and clock() < deadline:
+            offset = batches[-1].next_offset
+            async with asyncio.timeout_at(deadline if offset < log_end else min(quiet_at, deadline)):
+                batch = await read_batch(offset)
+            log_end = batch.log_end
+            batches.append(await asyncio.to_thread(check, batch))
+            if len(batches[-1].records) >= MIN_SUSPECT_RECORDS:
+                quiet_at = clock() + 2 * QUIET_SECONDS
     except BadRangeError:
         raise
     except TimeoutError, FluvialError:

@@ -1,6 +1,8 @@
 """The limit that pauses a partition if most records are bad, and the notes in which services say so."""
 
+import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -9,6 +11,7 @@ from hypothesis import strategies as st
 
 from fluvial.base.diagnostics.housekeeping import LastingFailure
 from fluvial.base.formats.columnar.records import RowError
+from fluvial.base.transport import look_ahead
 from fluvial.base.transport.bad_ranges import BadRangeError
 from fluvial.base.transport.commit_notes import NO_NOTES, CommitNotes, append_notes, encode_notes, read_notes
 from fluvial.base.transport.dead_letter_limit import CheckedRecords, DeadLetterLimit, SuspectBatchError
@@ -105,6 +108,20 @@ def test_a_reader_that_can_look_ahead_pauses_before_the_first_dead_letter():
     assert not limit.needs_more([first, check([False] * 400, 300)])
     with pytest.raises(BadRangeError, match=r"from t\[0\]@0 "):
         limit.needs_more([first, second])
+
+
+async def test_a_slow_reader_does_not_take_its_own_delay_for_the_end_of_a_burst(monkeypatch):
+    monkeypatch.setattr(look_ahead, "QUIET_SECONDS", 0)
+
+    async def read_batch(offset):
+        await asyncio.sleep(0.01)
+        return SimpleNamespace(first_offset=offset, next_offset=offset + 200, log_end=600)
+
+    limit = DeadLetterLimit(ratio=1 / 2, run=500)
+    with pytest.raises(BadRangeError, match=r"from t\[0\]@0 "):
+        await look_ahead.look_ahead(
+            limit, check([True] * 200), read_batch, lambda one: check([True] * 200, one.first_offset), 600
+        )
 
 
 def test_a_few_bad_records_are_only_suspect_if_they_are_the_first_for_a_long_time():
