@@ -65,10 +65,6 @@ class LiveSystem:
     check_rows: Callable[[], int]
     max_p99_ms: int = MAX_P99_MS
 
-    def count_results(self) -> list[int]:
-        """Return the number of records in each result topic."""
-        return [load.records_in(self.application.deployment.settings.kafka, topic) for topic in self.result_topics]
-
 
 StartSystem = Callable[[Bench], AbstractContextManager[LiveSystem]]
 
@@ -78,14 +74,15 @@ def measure_rate(start_system: StartSystem, bench: Bench) -> Result:
     seconds = bench.sizes.rate_seconds
     for rate in list_falling_rates(bench.sizes.first_rate or _estimate_rate(start_system, bench)):
         with start_system(bench) as system:
-            earlier_rows = sum(system.count_results())
+            earlier_rows = sum(_count_records(system.application, system.result_topics))
             with bench.server_usage() as usage:
                 has_failed = partial(_has_failed, seconds, system.max_p99_ms)
                 run = _try_rate(bench, system, Traffic(rate, seconds, has_failed=has_failed))
                 if run is None:
                     continue
                 _wait_until_quiet(system.application, system.service, system.result_topics)
-            row_cost = 1e6 * usage["CPU seconds of Cassandra"] / (sum(system.count_results()) - earlier_rows)
+            changed_rows = sum(_count_records(system.application, system.result_topics)) - earlier_rows
+            row_cost = 1e6 * usage["CPU seconds of Cassandra"] / changed_rows
             note = f"all {system.check_rows():,} rows equal SQL"
         figures = {MEDIAN: run.slowest_median_ms, P99: run.slowest_p99_ms, LONGEST_DELAY: run.longest_delay_ms}
         figures |= {**usage, ROW_COST: row_cost}
@@ -125,14 +122,17 @@ def _try_rate(bench: Bench, system: LiveSystem, traffic: Traffic) -> LiveRun | N
     return run if run.slowest_p99_ms < system.max_p99_ms else None
 
 
+def _count_records(application: Application, topics: Sequence[str]) -> list[int]:
+    return [load.records_in(application.deployment.settings.kafka, topic) for topic in topics]
+
+
 def _wait_until_quiet(application: Application, service: Service, topics: Sequence[str]) -> None:
     """Return when all result topics have records, and get no more. A probe only shows that its own partition was read."""
-    kafka = application.deployment.settings.kafka
     deadline = time.monotonic() + BACKLOG_PATIENCE_SECONDS
     earlier_counts = None
     while time.monotonic() < deadline:
         service.require_running()
-        counts = [load.records_in(kafka, topic) for topic in topics]
+        counts = _count_records(application, topics)
         if all(counts) and counts == earlier_counts:
             return
         earlier_counts = counts

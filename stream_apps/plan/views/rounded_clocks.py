@@ -6,7 +6,7 @@ times within one step compare alike. The planner can then total the events of ea
 
 from math import gcd
 
-from fluvial.base.formats.durations import DAY_US, MINUTE_US
+from fluvial.base.formats.durations import DAY_US, HOUR_US, MINUTE_US
 from fluvial.stream_apps.plan.views.builder import columns_of
 from fluvial.stream_apps.plan.views.nodes import ClockFilter, is_time
 from fluvial.stream_apps.plan.views.syntax import (
@@ -23,7 +23,7 @@ from fluvial.stream_apps.plan.views.syntax import (
 _QUARTER_HOUR_US = 15 * MINUTE_US
 _UNIT_US = {
     "minute": MINUTE_US,
-    "hour": 60 * MINUTE_US,
+    "hour": HOUR_US,
     **dict.fromkeys(("day", "week", "month", "quarter", "year", "isoyear"), DAY_US),
 }
 _CALENDAR_PARTS = (*_UNIT_US, "yearweek", "dow", "isodow", "dayofweek", "doy", "dayofyear", "dayofmonth", "weekofyear")
