@@ -8,7 +8,7 @@ import logging
 from contextlib import suppress
 
 from fluvial.base.transport.admin import KafkaAdmin
-from fluvial.base.transport.deployment import open_worker_records, read_deployment
+from fluvial.base.transport.deployment import DeploymentRecord, open_worker_records, read_deployment
 from fluvial.errors import FluvialError
 from fluvial.services.reloading import Revision
 from fluvial.settings import Settings
@@ -23,13 +23,11 @@ class PartitionWatch:
     """Remembers how many partitions each input topic had when the service began to read it. Creating it blocks.
 
     Attributes:
-        first_deployment: the deployment record with which the service started.
         revision: the newest revision that the service has followed.
     """
 
     def __init__(self, revision: Revision) -> None:
         self._counts = _count_partitions(revision)
-        self.first_deployment = revision.deployment
         self.revision = revision
 
     async def follow(self, revision: Revision) -> None:
@@ -37,22 +35,23 @@ class PartitionWatch:
         self._counts = await asyncio.to_thread(_count_partitions, revision) | self._counts
         self.revision = revision
 
-    def has_missed_change(self) -> bool:
-        """Return whether an error may be about a resize, or about a revision that the service has not followed. Blocking."""
-        with suppress(FluvialError):
-            recorded = read_deployment(self.revision.settings)
-            # If the deployment topic is missing, the record is empty. Its division then differs too, without a resize.
-            is_newer = recorded.revision > self.first_deployment.revision
-            was_resized = is_newer and recorded.division != self.first_deployment.division
-            return was_resized or recorded.revision > self.revision.deployment.revision
-        return False
-
     def list_grown_topics(self) -> list[str]:
         """Return the inputs that have more partitions now; none if Kafka does not answer. Blocking."""
         with suppress(FluvialError):
             counts = _count_partitions(self.revision)
             return sorted(topic for topic, count in self._counts.items() if counts.get(topic, 0) > count)
         return []
+
+
+def has_missed_change(first_deployment: DeploymentRecord, followed: Revision) -> bool:
+    """Return whether a service's error may be about a resize, or about a revision that it has not followed. Blocking."""
+    with suppress(FluvialError):
+        recorded = read_deployment(followed.settings)
+        # If the deployment topic is missing, the record is empty. Its division then differs too, without a resize.
+        is_newer = recorded.revision > first_deployment.revision
+        was_resized = is_newer and recorded.division != first_deployment.division
+        return was_resized or recorded.revision > followed.deployment.revision
+    return False
 
 
 def _count_partitions(revision: Revision) -> dict[str, int]:

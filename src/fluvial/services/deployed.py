@@ -12,7 +12,7 @@ from functools import partial
 from fluvial.deployment.changes.services import left_out, left_out_by_workers, wait_for_revision
 from fluvial.deployment.monitoring.health import monitored
 from fluvial.errors import FluvialError
-from fluvial.services.added_partitions import PartitionWatch, announce_waiting_workers
+from fluvial.services.added_partitions import PartitionWatch, announce_waiting_workers, has_missed_change
 from fluvial.services.lifecycle import run_service, stop_on_signal
 from fluvial.services.reloading import FollowRevisions, Reloader, Revision, Service
 from fluvial.settings import Settings
@@ -32,6 +32,7 @@ def run_deployed(settings: Settings, catalog: Catalog, name: str, service: Servi
         log.warning("all tables and views are left out: waiting until the deployment changes")
         run_service(settings, _idle(settings, name, "all tables and views are left out"), reloader.wait_for_restart)
         return
+    first_deployment = reloader.revision.deployment
     partitions = PartitionWatch(reloader.revision)
 
     async def run_watched(revision: Revision, follow: FollowRevisions) -> None:
@@ -43,13 +44,13 @@ def run_deployed(settings: Settings, catalog: Catalog, name: str, service: Servi
     except FluvialError as error:
         # Added partitions and missed revisions cause many kinds of errors, so ask Kafka instead of examining the error.
         topics = partitions.list_grown_topics()
-        if not topics and not partitions.has_missed_change():
+        if not topics and not has_missed_change(first_deployment, partitions.revision):
             raise
         log.error("%s", error)
     if topics:
         _wait_for_apply(settings, name, topics, partitions.revision.deployment.revision)
     else:
-        restart = partial(wait_for_revision, settings, partitions.first_deployment.revision)
+        restart = partial(wait_for_revision, settings, first_deployment.revision)
         run_service(settings, _idle(settings, name, "the deployment has changed"), restart)
 
 

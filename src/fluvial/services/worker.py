@@ -230,7 +230,9 @@ def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:
     """Return a guard that notices if one of the topics is created again or gets more partitions."""
     admin = KafkaAdmin.connect(settings.kafka)
     impatient_admin = replace(admin, timeout_seconds=DESCRIBE_SECONDS)
-    return TopicGuard(admin.topic_shapes(topics), partial(impatient_admin.topic_shapes, topics))
+    return TopicGuard(
+        admin.topic_shapes(topics), partial(impatient_admin.topic_shapes, topics), settings.kafka.clients.clock
+    )
 
 
 def _check_stores(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:

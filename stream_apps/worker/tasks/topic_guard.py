@@ -6,7 +6,6 @@ table's batch that no check covers yet. A check covers the records that were in 
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Mapping
 
 from fluvial.base.transport.admin import TopicShape
@@ -27,9 +26,7 @@ DescribeTopics = Callable[[], Mapping[str, TopicShape]]
 class TopicGuard:
     """Compares topics with the shapes that they had when the worker started."""
 
-    def __init__(
-        self, shapes: Mapping[str, TopicShape], describe: DescribeTopics, clock: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, shapes: Mapping[str, TopicShape], describe: DescribeTopics, clock: Callable[[], float]) -> None:
         self._shapes = shapes
         self._describe = describe
         self._clock = clock

@@ -35,8 +35,9 @@ from fluvial.deployment.changes.services import left_out, left_out_by_workers
 from fluvial.deployment.provision.deployment import provision
 from fluvial.deployment.provision.divisions import settle_division
 from fluvial.deployment.provision.lease import hold_command_lease, repeat_in_background
-from fluvial.errors import CheckpointError, FluvialError
+from fluvial.errors import CheckpointError, FluvialError, ProvisioningError
 from fluvial.operations.apply.resize.planning import ResizePlanner
+from fluvial.services.added_partitions import has_missed_change
 from fluvial.services.lifecycle import owns_process, run_apps
 from fluvial.services.overtaken import run_without_overtaken
 from fluvial.services.reloading import FollowRevisions, Reload, Reloader, Revision
@@ -335,8 +336,14 @@ class SimulatedDeployment(Simulation):
             if reloader.is_idle:
                 service.app = None
                 await reloader.wait_for_restart()
-            else:
+                return
+            first_deployment = reloader.revision.deployment
+            try:
                 await reloader.run(serve)
+            except ProvisioningError as error:  # a resize deletes the former topics, also those of a paused worker
+                if not await asyncio.to_thread(has_missed_change, first_deployment, reloader.revision):
+                    raise
+                self.trace.note(f"{service.name} restarts after a missed change: {error}")
         except FluvialError as error:
             if not self.is_justified(error):
                 raise

@@ -21,10 +21,8 @@ FIRST = DeploymentRecord(revision=4, division=Division(1, 2))
     ],
 )
 def test_only_a_resize_or_an_unknown_revision_explains_an_error(recorded, has_missed_change, monkeypatch):
-    monkeypatch.setattr(added_partitions, "_count_partitions", lambda _: {})
     monkeypatch.setattr(added_partitions, "read_deployment", lambda _: recorded)
 
-    watch = added_partitions.PartitionWatch(Mock(deployment=FIRST))
-    watch.revision = Mock(deployment=DeploymentRecord(revision=5))
+    followed = Mock(deployment=DeploymentRecord(revision=5))
 
-    assert watch.has_missed_change() == has_missed_change
+    assert added_partitions.has_missed_change(FIRST, followed) == has_missed_change
