@@ -60,8 +60,8 @@ class SourceLimit:
         self._limits = {}
         self._waiting_since = self._settings.clients.clock()
 
-    async def note(self, batch: CheckedRecords, check: Callable[[FetchedBatch], CheckedRecords]) -> None:
-        """Count the next batch of a partition.
+    async def note(self, batch: CheckedRecords, check: Callable[[FetchedBatch], CheckedRecords], log_end: int) -> None:
+        """Count the next batch of a partition, which has records up to ``log_end``.
 
         If the batch alone does not show whether it begins a bad range, later batches are read. ``check`` converts them, in a
         thread.
@@ -77,7 +77,8 @@ class SourceLimit:
         try:
             await asyncio.to_thread(limit.note, batch)
         except SuspectBatchError:
-            await look_ahead(limit, batch, partial(read_batch, self._settings.kafka, (self._source, partition)), check)
+            read = partial(read_batch, self._settings.kafka, (self._source, partition))
+            await look_ahead(limit, batch, read, check, log_end)
             await asyncio.to_thread(limit.note, batch)
 
     def find_bad_range(self, partition: int) -> BadRange | None:

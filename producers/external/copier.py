@@ -304,8 +304,8 @@ class Copier:
         shares = [share for i in range(CONVERTING_THREADS) if (share := batches[i::CONVERTING_THREADS])]
         converted = await asyncio.gather(*(asyncio.to_thread(self._convert, share) for share in shares))
         conversions = [one for share in converted for one in share]
-        for _, _, checked in conversions:
-            await self.limit.note(checked, lambda later: self._convert([later])[0].checked)
+        for batch, _, checked in conversions:
+            await self.limit.note(checked, lambda later: self._convert([later])[0].checked, batch.log_end)
         return await asyncio.to_thread(self._merge, session, conversions)
 
     def _convert(self, batches: Sequence[FetchedBatch]) -> list[_Converted]:

@@ -22,7 +22,7 @@ async def look_ahead(
     suspect: CheckedRecords,
     read_batch: Callable[[int], Awaitable[FetchedBatch]],
     check: Callable[[FetchedBatch], CheckedRecords],
-    log_end: int = 0,
+    log_end: int,
 ) -> None:
     """Check the batches after a ``suspect`` one, which is mostly bad. Return when the limit will let that batch be processed.
 
