@@ -16,7 +16,7 @@ SUITE ?= default
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows base/query/test_cells producers/convert/test_times base/transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.sql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test test-extended trials check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-rate bench-delays bench-sensors bench-peers bench-parts bench-nexmark bench-costs bench-views bench-many-keys bench-scale-out bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test test-extended trials check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-rate bench-delays bench-sensors bench-nexmark bench-views bench-many-keys bench-scale-out lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -161,19 +161,10 @@ bench-delays: $(VENV)/.wheel ## the delays of twelve views under light traffic
 bench-sensors: $(VENV)/.wheel ## the shipped sensor views, next to Flink and ClickHouse; AGAINST=revision or path adds another release
 	$(BIN)/python tests/bench/run.py --suite sensors --backfill-events 4000000 --backfill-sensors 4000 --flink-slots 2 $(if $(AGAINST),--against $(AGAINST))
 
-bench-peers: $(VENV)/.wheel ## benchmark of the worker and of comparable tools, also slow ones
-	$(BIN)/python tests/bench/run.py --suite peers
-
-bench-parts: $(VENV)/.wheel ## benchmark of import, gateway and sink; AGAINST as above
-	$(BIN)/python tests/bench/run.py --suite parts $(if $(AGAINST),--against $(AGAINST))
-
 bench-nexmark: $(VENV)/.wheel ## Nexmark's queries as views, next to Flink SQL
 	$(BIN)/python tests/bench/run.py --suite nexmark
 
-bench-costs: $(VENV)/.wheel ## benchmark of the worker with more keys, more partitions, late events and duplicates
-	$(BIN)/python tests/bench/run.py --costs
-
-bench-views: $(VENV)/.wheel ## benchmark of SQL views: throughput, latency, growth of costs and memory; needs 15 GB of disk
+bench-views: $(VENV)/.wheel ## twelve views with a growing history, with several tasks and with kills; 100 views; views with a clock
 	$(BIN)/python tests/bench/run.py --suite views
 
 bench-many-keys: $(VENV)/.wheel ## a social feed and a fleet with millions of keys; needs 40 GB of disk
@@ -181,9 +172,6 @@ bench-many-keys: $(VENV)/.wheel ## a social feed and a fleet with millions of ke
 
 bench-scale-out: $(VENV)/.wheel ## views with many partitions, with eight workers, and during a resize
 	$(BIN)/python tests/bench/scale_out.py
-
-bench-api: $(VENV)/.wheel ## benchmark of the API: 200 clients while workers and sinks run
-	$(BIN)/python tests/bench/api.py
 
 lock: ## update requirements.lock and the files that follow from it
 	PATH="$(CURDIR)/$(BIN):$$PATH" sh requirements/update.sh

@@ -19,7 +19,7 @@ import pyarrow.parquet as pq
 import sensor_tables
 import stored_bytes
 from backfill_inputs import BackfillInput, derive_inputs
-from bench import Bench, Result, without_bulk_load
+from bench import Bench, Result
 from deployments import Deployment, compile_kernels, sensor_deployment
 from expected_rows import WrongRowsError
 from releases import THIS_RELEASE
@@ -88,14 +88,6 @@ def measure_fluvial(input_name: str, bench: Bench) -> Result:
     warm_up_servers(bench)
     with filled_deployment(bench, source) as deployment:
         return _measure_run(bench, deployment, source)
-
-
-def measure_over_cql(bench: Bench) -> Result:
-    """The same without loading SSTables, as on a cluster whose storage port the sink cannot use."""
-    source = choose_input(bench)
-    warm_up_servers(bench)
-    with filled_deployment(bench, source) as deployment:
-        return _measure_run(bench, replace(deployment, settings=without_bulk_load(deployment.settings)), source)
 
 
 def measure_flink(bench: Bench) -> Result:

@@ -6,10 +6,11 @@ from datetime import datetime
 
 import numpy as np
 import pyarrow as pa
-from load import to_table
 
-from fluvial.base.formats.columnar.records import I64
+from fluvial.base.formats.columnar.arrow_columns import column_to_arrow
+from fluvial.base.formats.columnar.records import I64, Column
 from fluvial.base.formats.durations import HOUR_MS
+from fluvial.base.query.plain_rows import plain_table
 from fluvial.producers.simulation import SimulationRequest, plan_simulation
 
 START = "2026-06-01T06:00:00Z"
@@ -44,7 +45,7 @@ class BackfillInput:
             disorder_seconds=self.disorder_seconds,
             duplicates=self.duplicates,
         )
-        return pa.concat_tables(to_table(arrivals.columns) for arrivals in plan_simulation(request, 0).arrivals())
+        return pa.concat_tables(_to_table(arrivals.columns) for arrivals in plan_simulation(request, 0).arrivals())
 
     def arrive(self) -> Iterator[pa.Table]:
         """Yield the readings in the order of the log."""
@@ -81,3 +82,8 @@ def delay_by_an_hour(times_ms: I64, share: float) -> I64:
     delayed = np.random.default_rng(1).choice(candidates, round(share * len(times_ms)), replace=False)
     arrival_ms[delayed] += HOUR_MS
     return np.argsort(arrival_ms, kind="stable")
+
+
+def _to_table(columns: Mapping[str, Column]) -> pa.Table:
+    """Return columns in Arrow, with times as epoch ms."""
+    return plain_table(pa.table({name: column_to_arrow(column) for name, column in columns.items()}))

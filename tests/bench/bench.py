@@ -86,7 +86,7 @@ class Sizes:
     """How much the cases do.
 
     Attributes:
-        events: the events in an input topic of the worker alone; long runs have a multiple.
+        events: scales the input of the worker alone, which has 4 or 10 times as many events.
         application_events: those of the backfill of ``buildings.sql`` with 2,000 devices.
         backfill_events: those of the backfill of the shipped sensor views.
         backfill_sensors: its sensors, with four series each.
@@ -94,8 +94,7 @@ class Sizes:
         live_series: the series of live traffic.
         live_minutes: its duration.
         nexmark_events: the persons, auctions and bids of Nexmark.
-        json_orders: the records of the JSON topic.
-        view_records: the events or rows of views on servers. Their other cases have multiples.
+        view_records: scales the case ``buildings``, which has half as many events, and those of the clock.
         social_likes: the history of the social feed. Its other cases have a tenth, and ten times as much.
         fleet_devices: the devices of the large fleet. The small one has a hundredth.
         traffic_seconds: the duration of the live traffic of both.
@@ -114,7 +113,6 @@ class Sizes:
     live_series: int = 25_000
     live_minutes: int = 1
     nexmark_events: int = 5_000_000
-    json_orders: int = 5_000_000
     view_records: int = 10_000_000
     social_likes: int = 3_000_000
     fleet_devices: int = 200_000
@@ -131,11 +129,6 @@ def change_settings(settings: Settings, sections: Mapping[str, Mapping[str, obje
     return settings.model_copy(
         update={section: getattr(settings, section).model_copy(update=values) for section, values in sections.items()}
     )
-
-
-def without_bulk_load(settings: Settings) -> Settings:
-    """Return settings with which a sink writes all rows over CQL."""
-    return change_settings(settings, {"cassandra": {"bulk_load": False}})
 
 
 def _delete_old_entries(folder: Path) -> None:
@@ -183,11 +176,6 @@ class Bench:
         """Return the settings of a running Kafka and registry, without Cassandra."""
         self._run_only(self._kafka)
         return self._kafka.settings
-
-    def cassandra(self) -> Settings:
-        """Return the settings of a running Cassandra, without Kafka. Sinks with them write over CQL."""
-        self._run_only(self._cassandra)
-        return without_bulk_load(self._cassandra.settings)
 
     def servers(self) -> Settings:
         """Return the settings of a running Kafka, registry and Cassandra."""

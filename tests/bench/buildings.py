@@ -31,19 +31,13 @@ WORKERS = 3
 ADDED_VIEWS = 88
 LIVE_HISTORY = 10 * DEVICES
 VIEW_KEYWORDS = "CREATE MATERIALIZED VIEW"
-# 50 million events get 500 MB.
-EVENTS_PER_CACHE_MB = 100_000
 
 
 def measure_application(bench: Bench) -> Result:
     """With the default settings."""
-    return _run(bench, Setup(bench.sizes.view_records // 2))
-
-
-def measure_small_cache(bench: Bench) -> Result:
-    """With ten times the events, and a cache of ten bytes for each."""
-    events = 5 * bench.sizes.view_records
-    return _run(bench, Setup(events, worker={"view_disk_mb": events // EVENTS_PER_CACHE_MB}))
+    events = bench.sizes.view_records // 2
+    with open_application(bench, Setup(events)) as application:
+        return _run_in_steps(application, events)
 
 
 def measure_kills(bench: Bench) -> Result:
@@ -118,11 +112,6 @@ def _run_with_kills(application: Application, events: int) -> Result:
             f"all {row_count:,} rows equal SQL",
             figures={"seconds from the last event until a reader's wait for all views ends": ended - sent_at},
         )
-
-
-def _run(bench: Bench, setup: Setup) -> Result:
-    with open_application(bench, setup) as application:
-        return _run_in_steps(application, setup.events)
 
 
 def _run_in_steps(application: Application, events: int) -> Result:

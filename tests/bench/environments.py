@@ -15,11 +15,8 @@ BUILD = Path(__file__).resolve().parents[2] / "build"
 PACKAGES = {
     # ClickHouse 25.8. Later releases of this library refuse tables with the Kafka engine.
     "clickhouse": ("chdb==3.7.2",),
-    "quix": ("quixstreams==3.28.0", "fastavro==1.14.0"),
     # Pathway imports a class that later releases of OpenTelemetry lack.
     "pathway": ("pathway==0.33.0", "opentelemetry-sdk==1.38.0", "opentelemetry-exporter-otlp-proto-grpc==1.38.0"),
-    "csp": ("csp==0.19.1",),
-    "bytewax": ("bytewax[kafka]==0.21.1", "fastavro==1.14.0"),
     # The generator of TPC-H's data, and a release of DuckDB that includes its queries.
     "tpch": ("tpchgen-cli==4.0.0", "duckdb==1.1.3"),
 }

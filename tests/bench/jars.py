@@ -39,7 +39,6 @@ FLINK = (
     "streaming-java",
 )
 ROOTS = {
-    "kafka-streams": ("org.apache.kafka:kafka-streams:4.3.1", AVRO),
     # All modules, because the connector depends on those of another release.
     "flink": (
         *(f"org.apache.flink:flink-{m}:2.3.0" for m in FLINK),
@@ -51,7 +50,6 @@ ROOTS = {
     "flink-sql": tuple(
         f"org.apache.flink:flink-table-{m}:2.3.0" for m in ("api-java-bridge", "runtime", "planner-loader")
     ),
-    "flink-json": ("org.apache.flink:flink-json:2.3.0",),
 }
 HEADER = """\
 # The jars of the systems that `make bench` compares: group:name:packaging[:classifier]:version = SHA-256.

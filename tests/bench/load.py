@@ -2,22 +2,18 @@
 
 import asyncio
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from functools import cache
 
 import numpy as np
-import pyarrow as pa
 from confluent_kafka import KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 from workloads import Input
 
 from fluvial.base.formats.avro.encoder import Encoder
 from fluvial.base.formats.avro.schema import load_schema
-from fluvial.base.formats.columnar.arrow_columns import column_to_arrow
 from fluvial.base.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.base.formats.columnar.records import Column, Spans
-from fluvial.base.output.json_values import json_rows
-from fluvial.base.query.plain_rows import plain_table
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.base.transport.publisher import Publisher
 from fluvial.base.transport.registry import Registry
@@ -30,7 +26,6 @@ SEED = 1
 CHUNK = 100_000
 BEGIN_MS = 1_760_000_000_000
 DISORDER_MS = 2_000
-LATE_MS = 600_000
 SITES = 50
 METRICS = ("temperature", "humidity", "pressure", "power")
 TIMEOUT_SECONDS = 30.0
@@ -94,12 +89,6 @@ def readings(rng: np.random.Generator, first: int, n: int, source: Input) -> dic
     number = np.arange(first, first + n)
     time = BEGIN_MS + number * 1000 // sensors + rng.integers(0, DISORDER_MS, n)
     value = 20 + 5 * rng.random(n)
-    if source.fault == "late":
-        time[9::10] -= LATE_MS
-    elif source.fault == "duplicate":
-        repeated = np.arange(9, n, 10)
-        for column in (sensor, number, time, value):  # of about five seconds ago
-            column[repeated] = column[np.maximum(repeated - 5 * sensors - 1, 0)]
     return {
         "sensor_id": names("sensor-%06d", sensors).take(sensor),
         "site": names("site-%d", SITES).take(sensor % SITES),
@@ -121,19 +110,9 @@ async def fill(settings: Settings, topic: str, events: int, source: Input) -> No
     async with Publisher(settings.kafka) as publisher:
         for first in range(0, events, CHUNK):
             columns = readings(rng, first, min(CHUNK, events - first), source)
-            values = await asyncio.to_thread(encoder.encode if source.form == "avro" else _json, columns)
+            values = await asyncio.to_thread(encoder.encode, columns)
             await publisher.publish(topic, _spans(columns["sensor_id"]), values)
         await publisher.flush()
-
-
-def to_table(columns: Mapping[str, Column]) -> pa.Table:
-    """Return columns in Arrow, with times as epoch ms."""
-    return plain_table(pa.table({name: column_to_arrow(column) for name, column in columns.items()}))
-
-
-def _json(columns: dict[str, Column]) -> Spans:
-    [batch] = to_table(columns).to_batches()
-    return spans_from_strings(json_rows(batch).to_pylist())
 
 
 @cache

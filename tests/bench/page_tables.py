@@ -75,7 +75,6 @@ TABLES: Sequence[tuple[Mapping[str, str], Columns]] = (
     (
         {
             "backfill": "**fluvial**",
-            "backfill-cql": "fluvial without `cassandra.bulk_load`",
             "backfill@other": "the other release",
             "flink-backfill": "Flink 2.3",
             "clickhouse-backfill": "ClickHouse 25.8, into its own tables",

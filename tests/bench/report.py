@@ -5,16 +5,11 @@ from typing import Any
 
 from bench import Result, Results
 
-BASE = "worker-1k"
 NAME_WIDTH, WIDTH = 22, 14
 
 
 def as_json(results: Results, skipped: Mapping[str, str]) -> list[dict[str, Any]]:
-    """Return the rows for ``bench.json``; skipped cases have a reason instead of figures.
-
-    ``ratio`` and ``ratio_per_cpu_second`` are relative to worker-1k in the same run.
-    """
-    wall, cpu = _rates(results.get(BASE))
+    """Return the rows for ``bench.json``; skipped cases have a reason instead of figures."""
     rows: list[dict[str, Any]] = []
     for r in results.values():
         row: dict[str, Any] = {
@@ -22,8 +17,6 @@ def as_json(results: Results, skipped: Mapping[str, str]) -> list[dict[str, Any]
             "events_per_second": round(r.events_per_second),
             "events_per_cpu_second": round(r.events_per_cpu_second),
             "peak_mb": round(r.peak_mb, 1),
-            "ratio": _ratio(r.events_per_second, wall),
-            "ratio_per_cpu_second": _ratio(r.events_per_cpu_second, cpu),
             "events": r.events,
             "seconds": round(r.seconds, 3),
             "cpu_seconds": round(r.cpu_seconds, 3),
@@ -36,7 +29,7 @@ def as_json(results: Results, skipped: Mapping[str, str]) -> list[dict[str, Any]
         if r.note:
             row["note"] = r.note
         rows.append(row)
-    figures = ("events_per_second", "events_per_cpu_second", "peak_mb", "ratio", "ratio_per_cpu_second")
+    figures = ("events_per_second", "events_per_cpu_second", "peak_mb")
     rows += [{"name": name, **dict.fromkeys(figures), "skipped": why} for name, why in skipped.items()]
     return rows
 
@@ -49,26 +42,12 @@ def run_text(result: Result, seconds: float) -> str:
     return "\n".join([f"{summary} ({seconds:.0f} s)", *figures])
 
 
-def table(results: Sequence[Result], base: Result | None) -> str:
+def table(results: Sequence[Result]) -> str:
     """Return the rows as text, one per line, below a line of titles."""
-    titles = ("events/s", "per CPU s", "peak MB", "× worker-1k", "per CPU s", "with warm-up", "per CPU s")
+    titles = ("events/s", "per CPU s", "peak MB", "with warm-up", "per CPU s")
     lines = [" " * NAME_WIDTH + "".join(t.rjust(WIDTH) for t in titles)]
-    wall, cpu = _rates(base)
     for r in results:
         cells = [f"{r.events_per_second:,.0f}", f"{r.events_per_cpu_second:,.0f}", f"{r.peak_mb:,.0f}"]
-        cells += [_short(_ratio(r.events_per_second, wall)), _short(_ratio(r.events_per_cpu_second, cpu))]
         cells += [f"{r.whole.events_per_second:,.0f}", f"{r.whole.events_per_cpu_second:,.0f}"] if r.whole else ["", ""]
         lines.append((r.name.ljust(NAME_WIDTH) + "".join(c.rjust(WIDTH) for c in cells) + f"  {r.note}").rstrip())
     return "\n".join(lines)
-
-
-def _rates(base: Result | None) -> tuple[float | None, float | None]:
-    return (None, None) if base is None else (base.events_per_second, base.events_per_cpu_second)
-
-
-def _ratio(figure: float, base: float | None) -> float | None:
-    return None if base is None else float(f"{figure / base:.4g}")
-
-
-def _short(ratio: float | None) -> str:
-    return "" if ratio is None else f"{ratio:.4g}"

@@ -1,7 +1,7 @@
 """Benchmark of fluvial and comparable systems on this machine: ``python tests/bench/run.py``, or ``make bench``.
 
 Wall time, CPU time and peak memory are measured from outside, in the same way for all. Backfills count from the start of the
-process to its end. For the peers of a worker alone, the first fifth of the events is the warm-up: process start, group join,
+process to its end. For Flink beside a worker alone, the first fifth of the events is the warm-up: process start, group join,
 JIT compilers of the JVM.
 """
 
@@ -31,7 +31,6 @@ QUICK = Sizes(
     backfill_sensors=1_000,
     warm_up_events=0,
     nexmark_events=100_000,
-    json_orders=1_000_000,
     view_records=1_000_000,
     social_likes=100_000,
     fleet_devices=20_000,
@@ -68,7 +67,7 @@ def main() -> int:
     finally:
         bench.close()
     print(f"\n{_machine()}\n{sizes}\n")
-    print(report.table(list(results.values()), results.get(report.BASE)))
+    print(report.table(list(results.values())))
     print(f"\n{format_tables(results)}\n\n{check_targets(results)}")
     print(*(f"no result of {name}: {reason}" for name, reason in skipped.items()), f"wrote {options.json}", sep="\n")
     return int(has_failed)
@@ -116,21 +115,18 @@ def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     add, usual = parser.add_argument, Sizes()
     add("--suite", choices=list(SUITES), default="headline", help="the cases to measure (default: headline)")
-    add("--costs", dest="suite", action="store_const", const="costs", help="the same as --suite costs")
     add("--only", metavar="NAME,NAME", help=f"only measure these cases: {', '.join(CASES)}")
     add("--against", metavar="PATH|REVISION", help="also measure another release, in turns, as NAME@other")
     add(
         "--repeats",
         type=_positive,
-        help="runs of each case (default: 3 of short ones, 2 of most backfills, otherwise 1)",
+        help="runs of each case (default: 2 of most backfills, otherwise 1)",
     )
     add("--cluster", type=Path, metavar="FOLDER", help="use the running servers of this .fluvial folder")
     add("--prepare", action="store_true", help="only fill the input topics, which are kept for later runs")
     add("--json", type=Path, default=ROOT / "build" / "bench.json", help="file of the results (build/bench.json)")
     add("--quick", action="store_true", help="small inputs, and one run per case")
-    add(
-        "--events", type=_positive, help=f"events for the worker alone ({usual.events:,}); long runs have 4 or 10 times"
-    )
+    add("--events", type=_positive, help=f"the worker alone gets 4 or 10 times so many events ({usual.events:,})")
     add("--application-events", type=_positive, help=f"readings of 2,000 devices ({usual.application_events:,})")
     add("--backfill-events", type=_positive, help=f"events of the sensors' backfill ({usual.backfill_events:,})")
     add("--backfill-sensors", type=_positive, help=f"its sensors, of four series each ({usual.backfill_sensors:,})")
@@ -142,11 +138,10 @@ def _options() -> argparse.Namespace:
     add("--live-series", type=_positive, help=f"series of live traffic ({usual.live_series:,})")
     add("--live-minutes", type=_positive, help=f"its duration ({usual.live_minutes})")
     add("--nexmark-events", type=_positive, help=f"persons, auctions and bids of Nexmark ({usual.nexmark_events:,})")
-    add("--json-orders", type=_positive, help=f"records of the JSON topic ({usual.json_orders:,})")
     add(
         "--view-records",
         type=_positive,
-        help=f"events or rows of views ({usual.view_records:,}); view-memory has 10 times",
+        help=f"scales the cases of the suite views ({usual.view_records:,})",
     )
     add("--social-likes", type=_positive, help=f"history of the social feed ({usual.social_likes:,})")
     add("--fleet-devices", type=_positive, help=f"devices of the large fleet ({usual.fleet_devices:,})")

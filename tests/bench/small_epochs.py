@@ -6,14 +6,17 @@ import os
 import statistics
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
 
+import duckdb
 import pyarrow as pa
-from buildings_input import DEVICES, BuildingsInput
-from view_stages import Stages
+from buildings_input import BuildingsInput
+from view_stages import ViewStages
+
+from fluvial.stream_apps.plan.views.nodes import SIGN
+from fluvial.stream_apps.plan.views.planned import PlannedView
 
 HISTORY = 100_000
 EVENTS_PER_EPOCH = 200
@@ -23,37 +26,35 @@ START_MS = 1_780_272_000_000
 _HOUR_MS = 3_600_000
 
 
-class BuildingsLog:
-    """Stands for a `Log`: first the devices, and then their readings."""
+class BuildingsStages(ViewStages):
+    """One partition of each topic, after the history. ``checksum`` is that of all published rows, in any order."""
 
     def __init__(self) -> None:
         self._input = BuildingsInput()
-        self.workload = SimpleNamespace(declarations=self._input.declarations.read_text(), table="devices")
-
-    def read(self, first: int, end: int) -> Iterator[pa.Table]:
-        """Yield some records."""
-        if first == 0:
-            yield self._input.list_initial_rows()["devices"]
-        else:
-            yield self._input.draw_readings(range(first - DEVICES, end - DEVICES), 1000 * START_MS)
-
-
-class BuildingsStages(Stages):
-    """One partition of each topic, after the history."""
-
-    def __init__(self) -> None:
-        super().__init__(BuildingsLog())
+        super().__init__(self._input.declarations.read_text())
+        self._database = duckdb.connect(config={"threads": 1})
+        self._readings = 0
+        self.checksum = 0
         self.now_ms = START_MS + _HOUR_MS
-        self.send(DEVICES)
-        self._topic = self._deployment.catalog.tables["readings"].topic
+        self.append(self.catalog.tables["devices"].topic, self._input.list_initial_rows()["devices"])
+        self.end_epoch()
         self.run_epoch(HISTORY)
 
     def run_epoch(self, events: int) -> float:
         """Return the CPU milliseconds for some further readings."""
         self.cpu_seconds = 0.0
         self.now_ms += 1000
-        self.send(events)
+        readings = self._input.draw_readings(range(self._readings, self._readings + events), 1000 * START_MS)
+        self._readings += events
+        self.append(self.catalog.tables["readings"].topic, readings)
+        self.end_epoch()
         return 1000 * self.cpu_seconds
+
+    def note_changes(self, view: PlannedView, changes: pa.Table) -> None:
+        """Add the hashes of new rows, and subtract those of removed ones."""
+        texts = ", ".join(f'"{column.name}"::VARCHAR' for column in view.columns)
+        [(total,)] = self._database.from_arrow(changes).aggregate(f"sum({SIGN} * hash({texts})::HUGEINT)").fetchall()
+        self.checksum += total or 0
 
 
 def serve_epochs() -> None:

@@ -6,26 +6,23 @@ from releases import OTHER
 from spans import Span
 from targets import TARGETS, check_targets
 
-WORKER = Result("worker-1k", 2_000_000, 1.0, 1.0, 400.0)
-FAUST = Result("faust", 10_000, 2.0, 2.0, 80.0, "a note")
+QUICK = Result("quick", 2_000_000, 1.0, 1.0, 400.0)
+SLOW = Result("slow", 10_000, 2.0, 2.0, 80.0, "a note")
 
 
 def results(*rows: Result) -> dict[str, Result]:
     return {r.name: r for r in rows}
 
 
-def test_rows_have_rates_and_ratios() -> None:
-    [worker, faust] = report.as_json(results(WORKER, FAUST), {})
+def test_rows_have_rates() -> None:
+    [quick, slow] = report.as_json(results(QUICK, SLOW), {})
 
-    assert worker["events_per_second"] == 2_000_000
-    assert worker["ratio"] == 1.0
-    assert faust == {
-        "name": "faust",
+    assert quick["events_per_second"] == 2_000_000
+    assert slow == {
+        "name": "slow",
         "events_per_second": 5_000,
         "events_per_cpu_second": 5_000,
         "peak_mb": 80.0,
-        "ratio": 0.0025,
-        "ratio_per_cpu_second": 0.0025,
         "events": 10_000,
         "seconds": 2.0,
         "cpu_seconds": 2.0,
@@ -34,17 +31,11 @@ def test_rows_have_rates_and_ratios() -> None:
 
 
 def test_skipped_case_has_a_reason_and_no_figures() -> None:
-    [row] = report.as_json({}, {"quix": "cannot be installed"})
+    [row] = report.as_json({}, {"pathway": "cannot be installed"})
 
-    assert row["name"] == "quix"
+    assert row["name"] == "pathway"
     assert row["skipped"] == "cannot be installed"
     assert row["events_per_second"] is None
-
-
-def test_no_ratio_without_the_worker() -> None:
-    [row] = report.as_json(results(FAUST), {})
-
-    assert row["ratio"] is None
 
 
 def test_only_targets_of_measured_rows_are_checked() -> None:
@@ -94,7 +85,7 @@ def test_both_of_two_runs_count() -> None:
 
 
 def test_the_page_gets_rounded_tables_of_the_measured_cases() -> None:
-    assert format_tables(results(Result("flink-long", 1_234_567, 1.0, 2.0, 432.1), FAUST)).splitlines() == [
+    assert format_tables(results(Result("flink-long", 1_234_567, 1.0, 2.0, 432.1), SLOW)).splitlines() == [
         "| program | events/s | per CPU second | peak MB |",
         "|---|---|---|---|",
         "| Flink 2.3, 1,000 sensors | 1,230,000 | 617,000 | 432 |",
@@ -104,12 +95,12 @@ def test_the_page_gets_rounded_tables_of_the_measured_cases() -> None:
 def test_row_contains_rates_with_warm_up() -> None:
     row = Result("flink", 800, 1.0, 2.0, 900.0, whole=Span(1_000, 2.0, 4.0))
 
-    assert report.table([row], None).splitlines()[1].split() == ["flink", "800", "400", "900", "500", "250"]
+    assert report.table([row]).splitlines()[1].split() == ["flink", "800", "400", "900", "500", "250"]
     assert report.as_json(results(row), {})[0]["events_per_cpu_second_with_warm_up"] == 250
 
 
 def test_table_has_one_line_per_row() -> None:
-    lines = report.table([WORKER, FAUST], WORKER).splitlines()
+    lines = report.table([QUICK, SLOW]).splitlines()
 
     assert len(lines) == 3
-    assert lines[2].split() == ["faust", "5,000", "5,000", "80", "0.0025", "0.0025", "a", "note"]
+    assert lines[2].split() == ["slow", "5,000", "5,000", "80", "a", "note"]

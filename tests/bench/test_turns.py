@@ -15,14 +15,20 @@ def turns(names: list[str], repeats: int | None = None) -> list[str]:
 
 
 def test_compared_cases_and_releases_take_turns() -> None:
-    assert turns(["backfill", "sink", "flink-backfill"], 2) == [
+    assert turns(["backfill", "clock-due", "flink-backfill"], 2) == [
         *["backfill", "backfill@other", "flink-backfill"] * 2,
-        *["sink"] * 2,
+        *["clock-due"] * 2,
     ]
 
 
 def test_slow_cases_leave_the_later_rounds_out() -> None:
-    assert turns(["worker-1k", "faust", "late"]) == ["worker-1k", "faust", "late", *["worker-1k", "late"] * 2]
+    assert turns(["social", "social-large", "social-small"]) == [
+        "social",
+        "social-large",
+        "social-small",
+        "social",
+        "social-small",
+    ]
 
 
 def test_a_release_gets_only_the_settings_of_the_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,18 +1,15 @@
-"""The input of the worker alone, and of its peers."""
+"""The input of the worker alone, and of Flink beside it."""
 
 from dataclasses import dataclass
-from typing import Literal
 
 
 @dataclass(frozen=True, slots=True)
 class Input:
-    """An input topic. ``length`` is a multiple of the benchmark's events; ``fault`` applies to every tenth event."""
+    """An input topic. ``length`` is a multiple of the benchmark's events."""
 
     sensors: int = 1_000
     partitions: int = 4
     length: int = 1
-    fault: Literal["none", "late", "duplicate"] = "none"
-    form: Literal["avro", "json"] = "avro"
 
     @property
     def checkpoint_seconds(self) -> float:
@@ -21,4 +18,4 @@ class Input:
 
     def name_events(self, events: int) -> str:
         """Return a name for a topic with so many events."""
-        return f"readings-{self.sensors}-{self.partitions}-{events}-{self.fault}-{self.form}"
+        return f"readings-{self.sensors}-{self.partitions}-{events}"

@@ -21,10 +21,10 @@ public final class FlinkPeer {
 
   public static void main(String[] args) throws Exception {
     String brokers = args[0], topic = args[1], schema = Reading.schema(args[2]), group = args[3];
-    String backend = args[4], state = args[5];
-    int slots = Integer.parseInt(args[6]), checkpointMillis = Integer.parseInt(args[7]);
+    String state = args[4];
+    int slots = Integer.parseInt(args[5]), checkpointMillis = Integer.parseInt(args[6]);
     Configuration c = new Configuration();
-    c.setString("state.backend.type", backend);
+    c.setString("state.backend.type", "hashmap");
     c.setString("execution.checkpointing.incremental", "true"); // only RocksDB supports it
     c.setString("execution.checkpointing.dir", "file://" + state);
     c.setString("io.tmp.dirs", state);
