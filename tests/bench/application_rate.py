@@ -99,6 +99,7 @@ def _has_failed(seconds: int, max_p99_ms: int, delays_ms: Sequence[float]) -> bo
 def _estimate_rate(start_system: StartSystem, bench: Bench) -> int:
     seconds = max(round(SEARCH_SHARE * bench.sizes.rate_seconds), 1)
     with start_system(bench) as system:
+        _try_rate(bench, system, Traffic(FIRST_RATE // 2, seconds))  # a cold JVM would fail the first trial
         return search_rate(lambda rate: _try_rate(bench, system, Traffic(rate, seconds)) is not None, FIRST_RATE)
 
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import NamedTuple
 
+import duckdb
 import load
 import pyarrow as pa
 import pyarrow.json
@@ -30,9 +31,11 @@ class JsonRecords(NamedTuple):
 def prepare_json_encoder(settings: Settings, catalog: Catalog, table: str) -> Callable[[pa.Table], JsonRecords]:
     """Return a function that makes records of a table's rows. Their key is the first column."""
     del settings, catalog, table
+    database = duckdb.connect(config={"threads": 1})  # one for each batch would take a core from Pathway
 
     def encode(rows: pa.Table) -> JsonRecords:
-        texts = query("SELECT #1 AS key, to_json(rows)::VARCHAR AS value FROM rows", rows=_with_microseconds(rows))
+        relation = database.from_arrow(_with_microseconds(rows)).set_alias("rows")
+        texts = relation.project("#1 AS key, to_json(rows)::VARCHAR AS value").to_arrow_table()
         return JsonRecords(*(spans_from_arrow(column.combine_chunks()) for column in texts.columns))
 
     return encode
