@@ -4,7 +4,6 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import NamedTuple
 
-import duckdb
 import load
 import pyarrow as pa
 import pyarrow.json
@@ -14,6 +13,7 @@ from topic_counters import RECORDS_PER_POLL
 
 from fluvial.base.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.base.formats.columnar.records import Spans
+from fluvial.base.output.json_values import json_rows
 from fluvial.base.transport.connection import librdkafka_config
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.plan.graph import Catalog
@@ -31,12 +31,10 @@ class JsonRecords(NamedTuple):
 def prepare_json_encoder(settings: Settings, catalog: Catalog, table: str) -> Callable[[pa.Table], JsonRecords]:
     """Return a function that makes records of a table's rows. Their key is the first column."""
     del settings, catalog, table
-    database = duckdb.connect(config={"threads": 1})  # one for each batch would take a core from Pathway
 
     def encode(rows: pa.Table) -> JsonRecords:
-        relation = database.from_arrow(_with_microseconds(rows)).set_alias("rows")
-        texts = relation.project("#1 AS key, to_json(rows)::VARCHAR AS value").to_arrow_table()
-        return JsonRecords(*(spans_from_arrow(column.combine_chunks()) for column in texts.columns))
+        [batch] = _with_microseconds(rows).combine_chunks().to_batches()
+        return JsonRecords(spans_from_arrow(batch.column(0)), spans_from_arrow(json_rows(batch)))
 
     return encode
 
